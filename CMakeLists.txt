@@ -16,7 +16,7 @@ project(thinwire LANGUAGES CXX)
 # does not align the stack for AVX (GCC bug 54412), and frees thread-local objects before their
 # destructors run (bug 80816).
 if(WIN32 AND NOT (MINGW AND CMAKE_CXX_COMPILER_ID STREQUAL "Clang"))
-  message(FATAL_ERROR "On Windows, the kernels need clang for MinGW-w64: see docs/guide/mac-and-windows.md")
+  message(FATAL_ERROR "On Windows, the kernels need clang for MinGW-w64: see docs/start/install.md")
 endif()
 
 option(THINWIRE_SANITIZE "Build for the address and undefined-behaviour sanitizers" OFF)

@@ -56,9 +56,10 @@ fuzz: $(VENV)/installed-dev
 	$(CMAKE) --build build/fuzz --parallel 2
 	build/fuzz/fuzz $(SECONDS) $(SEED)
 
-# The generated pages of docs/reference, and the site. To read it: python3 -m http.server -d build/site
+# The generated pages and tables, and the site. To read it: python3 -m http.server -d build/site
 docs: $(VENV)/installed-dev
 	$(RUN) scripts.reference
+	$(RUN) scripts.results
 	NO_MKDOCS_2_WARNING=1 $(RUN) mkdocs build --strict
 
 # The sdist, and this platform's wheel, which is built from it.

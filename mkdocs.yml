@@ -20,45 +20,54 @@ validation:
   unrecognized_links: warn
   anchors: warn
 not_in_nav: |
-  /decisions/
   /repository/
 nav:
   - Overview: index.md
-  - Guide:
-      - guide/install.md
-      - guide/two-machines.md
-      - guide/two-homes.md
-      - guide/pair.md
-      - guide/rented-gpu.md
-      - guide/cluster.md
-      - guide/mac-and-windows.md
-      - guide/own-script.md
-      - guide/improve.md
-      - guide/preferences.md
-      - guide/images.md
-      - guide/use-the-result.md
-      - guide/out-of-memory.md
-      - guide/slow.md
-      - guide/failing-gpu.md
-      - guide/lost-machine.md
-      - guide/which-method.md
-      - guide/upgrading.md
-      - concepts.md
-  - Methods:
-      - methods/README.md
-      - methods/activations.md
-      - methods/prediction.md
-      - methods/dpo.md
-      - methods/gradients.md
-      - methods/local-steps.md
-      - methods/model-parallel.md
-      - methods/halp.md
-      - methods/pca.md
-      - methods/compensator.md
-      - methods/shrink.md
-      - methods/studies.md
-  - Reference:
-      - reference/README.md
+  - contents.md
+  - Start:
+      - start/install.md
+      - start/first-run.md
+      - start/two-homes.md
+      - start/use-the-result.md
+  - How it works:
+      - how-it-works/concepts.md
+      - how-it-works/aq-sgd.md
+      - how-it-works/weighted-aq-sgd.md
+      - how-it-works/replicas.md
+      - how-it-works/decisions.md
+  - Guides:
+      - guides/data.md
+      - guides/chat-templates.md
+      - guides/fine-tuning.md
+      - guides/models.md
+      - guides/dpo.md
+      - guides/images.md
+      - guides/from-trl.md
+      - guides/train.md
+      - guides/gpus.md
+      - guides/memory.md
+      - guides/speed.md
+      - guides/machines.md
+      - guides/pairing.md
+      - guides/clusters.md
+      - guides/failures.md
+      - guides/evaluation.md
+      - guides/export.md
+      - guides/serving.md
+  - Library:
+      - library/pipelines.md
+      - library/data-parallelism.md
+      - library/scripts.md
+      - library/codecs.md
+      - library/plugins.md
+      - other-methods.md
+  - Results:
+      - results.md
+      - papers.md
+  - Formats and reference:
+      - formats/run-folder.md
+      - formats/wire-format.md
+      - formats/compatibility.md
       - reference/commands.md
       - reference/settings.md
       - Python API:
@@ -70,48 +79,10 @@ nav:
           - reference/api/extending.md
           - reference/api/exchanges.md
           - reference/api/paper-methods.md
+      - reference/json.md
       - reference/combinations.md
-      - reference/train.md
-      - reference/fine-tuning.md
-      - reference/models.md
-      - reference/lora.md
-      - reference/quantization.md
-      - reference/images.md
-      - reference/convert.md
-      - reference/data.md
-      - reference/samples.md
-      - reference/chats.md
-      - reference/machines.md
-      - reference/transfers.md
-      - reference/networks.md
-      - reference/recovery.md
-      - reference/devices.md
-      - reference/memory.md
-      - reference/planning.md
-      - reference/selftest.md
-      - reference/bench.md
-      - reference/reports.md
-      - reference/evaluation.md
-      - reference/chat.md
-      - reference/serve.md
-      - reference/export.md
-      - reference/gguf.md
-      - reference/scripts.md
-      - reference/pipeline.md
-      - reference/data-parallel.md
-      - reference/trainer.md
-      - reference/plugins.md
-      - reference/codecs.md
-      - reference/schemes.md
-      - reference/caching.md
-      - reference/probes.md
-      - reference/run-folder.md
-      - reference/wire-format.md
-  - Measurements:
-      - measured.md
-      - quality.md
-      - papers.md
-      - repository/benchmarks/README.md
-  - Development:
-      - repository/CONTRIBUTING.md
       - repository/SECURITY.md
+  - For developers:
+      - repository/CONTRIBUTING.md
+      - developers/source.md
+      - developers/tests.md

@@ -1,4 +1,4 @@
-"""Write the generated pages of the manual: commands, settings and the Python API.
+"""Write the generated pages of the manual: commands, settings, JSON keys and the Python API.
 
 python -m scripts.reference [FOLDER]
 """
@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from scripts import json_keys
 from scripts.api_pages import API_PAGES, ApiPage
 from thinwire.app import cli
 from thinwire.app.cli.settings_help import TRAIN_HELP
@@ -36,7 +37,7 @@ MODULES = {
     "thinwire.exchange": "thinwire.exchange",
     "thinwire.predict": "thinwire.predict",
 }
-_LISTS = ("Args:", "Attributes:", "Raises:")
+_LISTS = ("Args:", "Attributes:", "Keys:", "Raises:")
 
 
 def _cell(text: str) -> str:
@@ -79,9 +80,9 @@ def settings() -> Iterator[str]:
     yield "# Settings"
     yield (
         "Each setting is an option, such as `--train.batch 32`, and a key of a [TOML file]"
-        "(train.md#settings), such as `batch = 32` under `[train]`. Options override the file. "
-        "`thinwire finetune` has [other defaults](fine-tuning.md#defaults). A setting that begins "
-        "with kinds of models applies only to these."
+        "(../guides/train.md#settings), such as `batch = 32` under `[train]`. Options override the "
+        "file. `thinwire finetune` has [other defaults](../guides/fine-tuning.md#defaults). A "
+        "setting that begins with kinds of models applies only to these."
     )
     sections: dict[str, list[str]] = {}
     short = {name: f", `--{alias}`" for alias, name in by_name.ALIASES.items()}
@@ -98,7 +99,9 @@ def _docstring(thing: Any) -> Iterator[str]:
     """Convert a docstring with Google's sections and reST's literal blocks to Markdown."""
     text = re.sub(r":\w+:`~?|``", "`", inspect.getdoc(thing) or "")
     for block in re.split(r"\n\n(?=\S)", text):
-        head, body = re.match(r"(.*?)(?::\n+( {4}.*))?$", block, re.S).groups()
+        match = re.match(r"(.*?)(?::\n+( {4}.*))?$", block, re.S)
+        assert match is not None  # The pattern matches any text.
+        head, body = match.groups()
         if body is None:
             yield head
         elif f"{head}:" in _LISTS:
@@ -233,6 +236,7 @@ def write_pages(folder: Path) -> None:
     names = public_names()
     aliases_by_name(names)  # fails before any page is written
     pages = {"commands.md": commands(), "settings.md": settings(), "api.md": api_index()}
+    pages["json.md"] = json_keys.build_page()
     pages |= {f"api/{page.file}": api_page(page, names) for page in API_PAGES}
     (folder / "api").mkdir(exist_ok=True)
     for file, blocks in pages.items():

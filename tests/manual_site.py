@@ -58,13 +58,15 @@ def test_the_search_knows_the_words_of_the_field(words):
 
 
 def test_an_option_is_kept_whole_where_its_command_wraps():
-    page = (SITE / "guide" / "two-homes.html").read_text(encoding="utf-8")
+    page = (SITE / "start" / "two-homes.html").read_text(encoding="utf-8")
     assert ' <span class="word">--via</span> ' in page
 
 
 @pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")
 @pytest.mark.parametrize("width", [1280, 390])
-@pytest.mark.parametrize("page", ["index", "guide/slow", "guide/two-homes", "reference/settings"])
+@pytest.mark.parametrize(
+    "page", ["index", "results", "guides/speed", "start/two-homes", "reference/settings"]
+)
 def test_a_page_fits_its_window_and_shows_its_images_and_commands(page, width, address, tmp_path):
     words = "chromium --headless --no-sandbox --disable-gpu --no-first-run --dump-dom"
     words += (

@@ -4,7 +4,6 @@ import argparse
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 from unittest import mock
 
@@ -13,7 +12,7 @@ import pytest
 import thinwire as tw
 from benchmarks.data_parallel import adaptive_compression, replicated_pipeline
 from benchmarks.finetune.step_account import account_for_steps
-from benchmarks.quality import drift, measure
+from benchmarks.quality import measure
 from benchmarks.quality.cases import Case
 from tests.blocks import ROOT
 from tests.forks import Fork
@@ -36,14 +35,7 @@ def test_every_benchmark_that_a_page_or_a_script_names_is_there() -> None:
     ] == []
 
 
-@pytest.mark.long
-def test_every_benchmark_can_be_imported() -> None:
-    modules = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in SCRIPTS]
-    command = [sys.executable, "-c", f"import {', '.join(modules)}"]
-    subprocess.run(command, cwd=ROOT, check=True, timeout=200)
-
-
-def train_and_watch() -> None:
+def train_small_case() -> None:
     settings = {
         "link.transport": "memory",
         "link.rate": "none",
@@ -57,18 +49,15 @@ def train_and_watch() -> None:
         "train.quick": True,
         "train.epochs": 3,
     }
-    watch = drift.Watch()
-    with watch.first_stage():
-        found = measure._train(by_name.build(settings))
+    found = measure._train(by_name.build(settings))
     assert found["links"][0]["kinds"].keys() == {"first", "change"}, found["links"]
     assert 0 < found["val_loss"] < 6, found
     assert len(found["epoch_val_loss_codec"]) == 2, found
-    assert [epoch["epoch"] for epoch in watch.epochs()] == [1, 2, 3], watch.epochs()
 
 
 @pytest.mark.long
-def test_a_quality_run_reports_losses_traffic_and_how_far_activations_move(tmp_path: Path) -> None:
-    with Fork(train_and_watch, tmp_path) as process:
+def test_a_quality_run_reports_losses_and_traffic(tmp_path: Path) -> None:
+    with Fork(train_small_case, tmp_path) as process:
         _, errors = process.communicate(timeout=100)
     assert process.returncode == 0, errors
 

@@ -419,7 +419,7 @@ def test_pack_refuses_what_is_not_finite() -> None:
         tw.pack(torch.tensor([0.0, math.nan]), "int4")
 
 
-# The layout of docs/reference/wire-format.md, read with struct alone.
+# The layout of docs/formats/wire-format.md, read with struct alone.
 
 
 def test_a_frame_can_be_read_by_hand_from_its_description() -> None:
@@ -457,7 +457,7 @@ def test_a_frame_can_be_read_by_hand_from_its_description() -> None:
 
 
 def planes_by_hand(data: bytes, n: int, bits: int) -> list[int]:
-    """The codes of one row, by the rules of docs/reference/wire-format.md."""
+    """The codes of one row, by the rules of docs/formats/wire-format.md."""
     widths = {3: [2, 1], 5: [4, 1], 6: [4, 2], 7: [4, 2, 1]}.get(bits, [bits])
     codes: list[int] = []
     at = 0
@@ -509,7 +509,7 @@ def test_an_fp8_payload_can_be_decoded_by_hand() -> None:
 
 
 def test_the_documented_dtype_codes_are_those_of_the_frames():
-    text = (Path(__file__).parent.parent / "docs/reference/wire-format.md").read_text()
+    text = (Path(__file__).parent.parent / "docs/formats/wire-format.md").read_text()
     (line,) = re.findall(r"^Dtypes: (.*)\.$", text, re.MULTILINE)
     documented = {int(code): name for code, name in re.findall(r"(\d+) (\w+)", line)}
     assert documented == {k: str(d).removeprefix("torch.") for k, d in enumerate(frame._DTYPES)}

@@ -70,7 +70,8 @@ def test_every_page_that_the_code_names_is_there() -> None:
 
 
 def test_every_package_of_the_code_is_there() -> None:
-    text = FENCED.sub("", (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8"))
+    pages = [ROOT / "CONTRIBUTING.md", *(ROOT / "docs/developers").glob("*.md")]
+    text = FENCED.sub("", "\n".join(page.read_text(encoding="utf-8") for page in pages))
     paths = re.findall(r"`([\w/]+(?:/|\.py))`", text)
     assert len(paths) > 40
     places = (ROOT, *(path.parent for path in (ROOT / "src/thinwire").rglob("__init__.py")))
@@ -78,7 +79,7 @@ def test_every_package_of_the_code_is_there() -> None:
 
 
 def test_the_map_has_the_packages_in_the_order_that_the_linter_holds() -> None:
-    picture = FENCED.search((ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8"))[2]
+    (picture,) = blocks("../CONTRIBUTING.md", "text")
     # The names stand to the left of the descriptions.
     drawn = [name for line in picture.splitlines()[1:] for name in re.findall(r"\w+", line[:42])]
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
@@ -183,7 +184,7 @@ def test_the_generated_pages_are_current(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "scripts.reference", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, check=True, timeout=200)
     made = {page.relative_to(tmp_path): page.read_bytes() for page in tmp_path.rglob("*.md")}
-    assert len(made) == 3 + len([*reference.FOLDER.glob("api/*.md")])
+    assert len(made) == 4 + len([*reference.FOLDER.glob("api/*.md")])
     stale = [page for page in made if made[page] != (reference.FOLDER / page).read_bytes()]
     assert stale == [], "run make docs"
 
@@ -215,8 +216,8 @@ def test_every_scheme_is_accepted(page: Path) -> None:
 
 def test_every_file_of_settings_is_accepted(tmp_path: Path) -> None:
     (settings,) = blocks("train.md", "toml")
-    (links,) = blocks("planning.md", "toml")
-    (study,) = blocks("studies.md", "toml")
+    (links,) = blocks("speed.md", "toml")
+    (study,) = blocks("other-methods.md", "toml")
     file = tmp_path / "file.toml"
     file.write_text(settings, encoding="utf-8")
     assert read_arguments([str(file)]).link.latency == "20ms"
@@ -247,7 +248,7 @@ def run(rank: int, world: int, code: str, before: str = "") -> dict[str, float]:
 
 @pytest.mark.timeout(300)
 def test_the_scripts_of_pipelines_train(pool: Pool) -> None:
-    one_line, simulation, script = blocks("pipeline.md")[:3]
+    one_line, simulation, script = blocks("library/pipelines.md")[:3]
     report = "\nshare = links.report()['sent_bytes'] / links.report()['uncompressed_bytes']"
     assert all(found["share"] < 0.22 for found in pool.run(run, one_line + report))
     assert run(0, 1, simulation + report)["share"] < 0.22
@@ -255,11 +256,25 @@ def test_the_scripts_of_pipelines_train(pool: Pool) -> None:
         assert found["last"] < 4.4  # it begins at 4.6
 
 
-def test_the_ten_lines_of_the_readme_train(pool: Pool) -> None:
+def test_the_script_of_the_readme_sends_changes(pool: Pool) -> None:
     (script,) = blocks("../README.md")
-    assert len([line for line in script.splitlines() if line]) <= 10
-    for found in pool.run(run, script + "last = model(batch).square().mean().item()"):
-        assert found["last"] < 0.1  # A new linear layer maps unit noise to a variance of a third.
+    first, _ = pool.run(run, script + "revisits = float(links.report()['revisits'])")
+    assert first["revisits"] == 64 * 19  # each row, in all epochs but the first
+
+
+def test_the_example_of_aq_sgd_prints_what_its_page_shows(capsys) -> None:
+    run(0, 1, blocks("aq-sgd.md")[0])
+    assert capsys.readouterr().out in blocks("aq-sgd.md", "text")
+
+
+def test_the_contents_and_the_site_list_every_page() -> None:
+    docs = ROOT / "docs"
+    pages = {page.relative_to(docs).as_posix() for page in docs.rglob("*.md")}
+    navigation = re.findall(r"[\w/-]+\.md", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"))
+    assert pages - {*navigation} == set()
+    contents = re.findall(r"\]\((.+?)\)", (docs / "contents.md").read_text(encoding="utf-8"))
+    unlisted = pages - {*contents, "contents.md"}
+    assert [page for page in unlisted if not page.startswith("reference/api/")] == []
 
 
 def test_the_readme_is_short_and_opens_with_the_paper_and_the_status() -> None:
@@ -292,13 +307,10 @@ def changed(diff: str) -> str:
 
 @pytest.mark.long
 def test_short_pieces_run_where_they_belong(pool: Pool, tmp_path: Path) -> None:
-    one_line, checkpoint, _, loop = map(changed, blocks("pipeline.md", "diff"))
+    one_line, checkpoint, _, loop = map(changed, blocks("library/pipelines.md", "diff"))
     pool.run(run, one_line + checkpoint + loop, f"{STAGED}folder = {str(tmp_path)!r}")
-    pool.run(run, blocks("data-parallel.md")[0], REPLICATED)
-    pool.run(run, "\n".join(blocks("model-parallel.md")))
-    run(0, 1, "\n".join(blocks("halp.md")))
-    pool.run(run, "\n".join(blocks("pca.md")))
-    run(0, 1, blocks("compensator.md")[0])
+    pool.run(run, blocks("data-parallelism.md")[0], REPLICATED)
+    pool.run(run, "\n".join(blocks("other-methods.md")))
     run(0, 1, blocks("codecs.md")[0], "x = torch.randn(3, 50)")
 
 
@@ -307,7 +319,7 @@ def test_short_pieces_run_where_they_belong(pool: Pool, tmp_path: Path) -> None:
 def test_the_first_commands_run(tmp_path: Path) -> None:
     (tmp_path / "texts").mkdir()
     (tmp_path / "texts" / "one.txt").write_text("The import statement binds a name. " * 80)
-    start = (ROOT / "docs/guide/install.md").read_text(encoding="utf-8")
+    start = (ROOT / "docs/guides/train.md").read_text(encoding="utf-8")
     (own,) = re.findall(r"On your own text:\n\n```\n(.*?)```", start, re.S)
     for command in own.splitlines():
         words = shlex.split(command, comments=True)[1:]
@@ -317,6 +329,6 @@ def test_the_first_commands_run(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["thinwire selftest"])
 def test_quick_commands_of_the_guide_run(command: str, tmp_path: Path) -> None:
-    guide = (ROOT / "docs" / "guide").glob("*.md")
+    guide = (ROOT / "docs" / "start").glob("*.md")
     assert any(command in commands(page) for page in guide)
     assert done(*command.split()[1:], cwd=tmp_path).stdout

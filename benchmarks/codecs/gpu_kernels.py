@@ -233,7 +233,10 @@ def main() -> int:
     parser.add_argument("--skip-identity", action="store_true")
     parser.add_argument("--small", action="store_true", help="few small comparisons, no times")
     options = parser.parse_args()
-    import triton  # type: ignore[import-untyped]
+    try:
+        import triton
+    except ImportError:
+        parser.exit(2, "error: this needs Triton\n")
 
     gpu = torch.cuda.is_available()
     document: dict[str, Any] = {

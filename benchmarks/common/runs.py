@@ -7,7 +7,6 @@ import contextlib
 import datetime
 import json
 import os
-import platform
 import shlex
 import subprocess
 import sys
@@ -47,7 +46,6 @@ def train_shaped(
     words: list[str],
     count: int,
     mbit: float,
-    latency: float = 0.0,
     every: bool = False,
     equal_cpus: bool = False,
     screen: IO[str] | int = subprocess.DEVNULL,
@@ -58,7 +56,7 @@ def train_shaped(
     cores. ``screen`` gets the run's output.
     """
     with contextlib.ExitStack() as stack:
-        hosts = stack.enter_context(shaped_hosts(count, mbit * 1e6, "5kb", latency))
+        hosts = stack.enter_context(shaped_hosts(count, mbit * 1e6, "5kb"))
         limit(hosts, mbit * 1e6)
         out = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "run"
         command = ["-m", "thinwire", "train", *words, "--out", str(out)]
@@ -127,16 +125,6 @@ def read_run(folder: Path, every: bool = False) -> tuple[dict[str, Any], list[di
     return json.loads((folder / "summary.json").read_text()), steps
 
 
-def where_and_when(words: list[str], summary: dict[str, Any]) -> dict[str, Any]:
-    """What a committed result says of how it came about."""
-    return {
-        "command": "thinwire train " + " ".join(words),
-        "date": datetime.date.today().isoformat(),
-        "machine": f"{platform.machine()}, {os.cpu_count()} cores",
-        "versions": summary["versions"],
-    }
-
-
 @contextlib.contextmanager
 def guard_shaped_runs(parser: argparse.ArgumentParser) -> Iterator[None]:
     """Check that hosts can be made, and end with one line after bad input or Ctrl-C."""
@@ -164,14 +152,9 @@ def read_document(file: Path) -> dict[str, Any]:
 def document(script: str, rows: list[dict[str, Any]]) -> dict[str, Any]:
     """The results of the module ``benchmarks.<script>`` with how they came about."""
     return {
-        "command": own_command(script),
+        "command": shlex.join(["python", "-m", f"benchmarks.{script}", *sys.argv[1:]]),
         "date": datetime.date.today().isoformat(),
         "cpu": devices.product_name(devices.CPU),
         "cores": os.cpu_count(),
         "rows": rows,
     }
-
-
-def own_command(script: str) -> str:
-    """How this process was started, as ``benchmarks.<script>``."""
-    return shlex.join(["python", "-m", f"benchmarks.{script}", *sys.argv[1:]])

@@ -21,7 +21,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.common.runs import document
-from benchmarks.prediction.pretrained_gains import loss_of, tokens_of
 from thinwire.app.config.config import DataConfig, ModelConfig
 from thinwire.app.tasks.gpt import model as gpt
 from thinwire.app.tasks.gpt import text
@@ -113,12 +112,21 @@ def small_gpt() -> tuple[nn.Module, Callable[[int], Tensor]]:
 
 
 def pretrained(name: str) -> tuple[nn.Module, Callable[[int], Tensor]]:
-    import transformers  # type: ignore[import-not-found]  # not one of thinwire's dependencies
+    import transformers
 
     tokenizer = transformers.AutoTokenizer.from_pretrained(name)
-    tokens = tokens_of(tokenizer, CONTEXT)
+    training = text.load_text(DataConfig(), ModelConfig().context).train
+    assert isinstance(training, bytes)
+    ids = tokenizer(training.decode("utf-8", "replace"), add_special_tokens=False)["input_ids"]
+    tokens = torch.tensor(ids).unfold(0, CONTEXT, CONTEXT)
     net = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
-    return net, lambda step: loss_of(net, tokenizer, tokens[ROWS * step :][:ROWS], False)[0]
+
+    def loss(step: int) -> Tensor:
+        rows = tokens[ROWS * step :][:ROWS]
+        logits = net(rows).logits[:, :-1]
+        return functional.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten())
+
+    return net, loss
 
 
 if __name__ == "__main__":

@@ -127,13 +127,8 @@ def check_rates(hosts: Sequence[Port], rate: float) -> None:
 def measured(hosts: Sequence[Port], plan: str, epochs: int) -> dict[str, Any]:
     """What one run of a plan reaches, in which time, and what it sends."""
     words = [*COMMON.split(), *PLANS[plan].split(), "--train.epochs", str(epochs)]
-    return sampler_of(hosts[:1] if plan == ALONE else hosts, words)
-
-
-def sampler_of(hosts: Sequence[Port], words: Sequence[str]) -> dict[str, Any]:
-    """Losses and times of a run of `thinwire train` with these words, a rank on each host."""
     with tempfile.TemporaryDirectory() as scratch:
-        sent = trained(hosts, words, Path(scratch))
+        sent = trained(hosts[:1] if plan == ALONE else hosts, words, Path(scratch))
         run = Path(scratch) / "0" / "run"
         summary = json.loads((run / "summary.json").read_text())
         records = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import json
 import random
 import sysconfig
 from collections.abc import Iterator
@@ -11,7 +10,6 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 Chat = tuple[str, str]
-_SKIPPED = 96  # The published ranking was made without the first chats.
 
 
 def _of_the_manual(source: random.Random) -> Iterator[Chat]:
@@ -51,11 +49,3 @@ def list_chats() -> list[Chat]:
     questions = {answer: question for question, answer in chats}
     answers = source.sample(sorted(questions), k=len(questions))
     return [(questions[answer], answer) for answer in answers]
-
-
-def write(file: Path, count: int) -> None:
-    """Write so many chats as prompts and completions, for a model without a template."""
-    with file.open("w") as lines:
-        for question, answer in list_chats()[_SKIPPED : _SKIPPED + count]:
-            row = {"prompt": f"User: {question}\nAssistant:", "completion": f" {answer}"}
-            print(json.dumps(row), file=lines)

@@ -12,6 +12,8 @@ import argparse
 import copy
 import json
 import statistics
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,6 @@ import peft
 import torch
 import transformers
 
-from benchmarks.answers.__main__ import SMOL, thinwire
 from benchmarks.common.runs import read_run
 from benchmarks.fewer_bits import facts
 from thinwire.app.tools.study.paired import paired
@@ -27,12 +28,13 @@ from thinwire.models import quantized
 
 RESULTS = Path(__file__).parents[1] / "results" / "fewer_bits_long.jsonl"
 PLOT = Path(__file__).parents[2] / "docs" / "images" / "long_run.png"
+SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SEEDS = 3
 LINKS = {"raw": "--forward raw --backward raw", "default": ""}
 TRAINING = (
     "--model.dtype nf4 --train.lr 1e-3 --train.batch 2 --train.epochs 4 --train.examples 0 "
     "--train.load_best_model_at_end false --pipeline.stages 2 --link.transport memory "
-    "--link.rate none"
+    "--link.rate none --threads 1"
 )
 ROWS = {"loss": "Validation loss", "answers": "Exact answers", "reworded": "To a reworded question"}
 WINDOW = 25  # steps, whose training losses are averaged
@@ -66,10 +68,10 @@ def measure(folder: Path, links: str, seed: int) -> dict[str, Any]:
     data = folder / "data"
     run = folder / f"{links}-{seed}"
     if not (run / "summary.json").exists():
-        thinwire(
-            *("finetune", SMOL, data / "train.jsonl", *TRAINING.split(), *LINKS[links].split()),
-            *("--data.validation", data / "validation.jsonl", "--train.seed", seed, "--out", run),
-        )
+        words = [SMOL, str(data / "train.jsonl"), *TRAINING.split(), *LINKS[links].split()]
+        words += [f"--data.validation={data / 'validation.jsonl'}", f"--train.seed={seed}"]
+        command = [sys.executable, "-m", "thinwire", "finetune", *words, f"--out={run}"]
+        subprocess.run(command, check=True, stdout=sys.stderr)
     summary, records = read_run(run, every=True)
     model = load_tuned(run)
     losses = torch.tensor([record["loss"] for record in records if "step_ms" in record])
@@ -87,27 +89,29 @@ def measure(folder: Path, links: str, seed: int) -> dict[str, Any]:
     }
 
 
-def read_results(links: str) -> dict[int, dict[str, Any]]:
+def read_results(file: Path, links: str) -> dict[int, dict[str, Any]]:
     """Return the results of one kind of links so far, by seed."""
-    rows = map(json.loads, RESULTS.read_text().splitlines() if RESULTS.exists() else ())
+    rows = map(json.loads, file.read_text().splitlines() if file.exists() else ())
     return {row["seed"]: row for row in rows if row["links"] == links}
 
 
-def print_table() -> None:
+def print_table(results: Path) -> None:
     print("| | `raw` | The default | Difference |")
     print("|---" * 4 + "|")
     for name, label in ROWS.items():
-        raw, default = ({k: row[name] for k, row in read_results(x).items()} for x in LINKS)
+        raw, default = (
+            {k: row[name] for k, row in read_results(results, x).items()} for x in LINKS
+        )
         cells = [", ".join(f"{x:.4g}" for x in values.values()) for values in (raw, default)]
         print(f"| {label} | {' | '.join(cells)} | {paired(default, raw)} |")
 
 
-def draw_plot() -> None:
+def draw_plot(results: Path, plot: Path) -> None:
     from matplotlib import pyplot
 
     figure, axes = pyplot.subplots(figsize=(6.4, 3.4), layout="constrained")
     for links, style in zip(LINKS, ("C0-", "C1--"), strict=True):
-        rows = read_results(links).values()
+        rows = read_results(results, links).values()
         training = [*map(statistics.fmean, zip(*(row["training"] for row in rows), strict=True))]
         steps = [WINDOW * (k + 0.5) for k in range(len(training))]
         axes.plot(steps, training, style, label=f"{links} links, training")
@@ -116,23 +120,26 @@ def draw_plot() -> None:
         axes.plot(means.keys(), means.values(), f"{style}o", label=f"{links} links, validation")
     axes.set(xlabel="step", ylabel=f"loss, mean of {SEEDS} seeds", ylim=(0, None))
     axes.legend(frameon=False, loc="center right")
-    figure.savefig(PLOT, dpi=110)
+    figure.savefig(plot, dpi=110)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", nargs="?", type=Path, help="where the runs are kept")
-    folder = parser.parse_args().folder
+    parser.add_argument("--results", type=Path, default=RESULTS, help="the file of results")
+    parser.add_argument("--plot", type=Path, default=PLOT, help="the file of the plot")
+    options = parser.parse_args()
+    folder = options.folder
     if folder is not None:
         (folder / "data").mkdir(parents=True, exist_ok=True)
         facts.write(folder / "data")
         for links in LINKS:
-            for seed in sorted({*range(SEEDS)} - read_results(links).keys()):
+            for seed in sorted({*range(SEEDS)} - read_results(options.results, links).keys()):
                 result = json.dumps(measure(folder, links, seed))
-                with RESULTS.open("a") as file:
+                with options.results.open("a") as file:
                     print(result, file=file)
-    print_table()
-    draw_plot()
+    print_table(options.results)
+    draw_plot(options.results, options.plot)
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ python -m benchmarks.finetune.serving
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import re
@@ -104,6 +105,7 @@ def measure_idle(pid: int) -> float:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     results: dict[str, list[dict]] = {"chat": [], "streamed": [], "whole": []}
     with tempfile.TemporaryDirectory() as folder, Net(Path(folder)) as net:
         office, attic = make_hosts(net)

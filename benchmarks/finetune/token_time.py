@@ -7,6 +7,7 @@ PATH.
     python -m benchmarks.finetune.token_time
 """
 
+import argparse
 import contextlib
 import itertools
 import json
@@ -113,6 +114,7 @@ def measure_tokens() -> dict[str, list[float]]:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):

@@ -21,11 +21,11 @@ from pathlib import Path
 import numpy as np
 import torch
 from sklearn.linear_model import LogisticRegression, Ridge
-from thinwire.linear import HALPClassifier, HALPRegressor
-from thinwire.linear.solver import Features, Solver
 from torch import Tensor
 
 from thinwire.native import linear_kernels
+from thinwire.optim.linear import HALPClassifier, HALPRegressor
+from thinwire.optim.linear.solver import Features, Solver
 
 COUNT, WIDTH, UNIT = 1 << 17, 1024, 1 / 32  # 134 MB in 8 bits
 DISTANCE = 1e-4  # relative to the optimum's norm; float32 reaches little more

@@ -7,6 +7,7 @@ python -m benchmarks.memory.hours_on_two_cards
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import io
 import json
@@ -44,10 +45,13 @@ def describe_ways(ways: list[dict | None]) -> str:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=ROWS, default=[*ROWS])
+    options = parser.parse_args()
     print_header("Model", "Card", "On one", "On two")
-    for name, card in ROWS.items():
+    for name in options.only:
         with tempfile.TemporaryDirectory() as folder:
-            print_row(*plan_row(name, card, Path(folder)))
+            print_row(*plan_row(name, ROWS[name], Path(folder)))
 
 
 if __name__ == "__main__":

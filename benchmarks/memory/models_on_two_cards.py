@@ -2,7 +2,7 @@
 
 The answers are those of thinwire's own trials and of its planner. The models have their real sizes
 and no weights, so this needs neither a GPU nor a download. The table takes a few minutes. A second
-one has the sizes of GGUF files. The guide shows both.
+one has the sizes of GGUF files.
 
 python -m benchmarks.memory.models_on_two_cards
 python -m benchmarks.memory.models_on_two_cards --only Qwen3-14B --dtypes int8 bfloat16 --tokens 512
@@ -21,11 +21,10 @@ import torch
 import transformers
 
 import thinwire as tw
-from benchmarks.memory import stages_on_gpu
 from tests.models import todays
 from thinwire.app.config.choices import RANK, Arrangement, Recipe, compose
 from thinwire.app.config.given import Given
-from thinwire.app.export.gguf.architecture import GgufConverter
+from thinwire.app.export.gguf.families import build_converter
 from thinwire.app.export.gguf.writing import estimate_file_size
 from thinwire.app.planning.arrange import fitting
 from thinwire.app.planning.arrange.candidates import Constraints
@@ -67,9 +66,19 @@ def dense(kind: type, layers: int, width: int, inner: int, heads: int, **others:
 
 OLDER = {
     "Qwen3-4B": dense(transformers.Qwen3Config, 36, 2560, 9728, 32, tie_word_embeddings=True),
-    "Qwen3-8B": stages_on_gpu.MODELS["Qwen3-8B"],
+    "Qwen3-8B": dense(transformers.Qwen3Config, 36, 4096, 12288, 32),
     "Qwen3-14B": dense(transformers.Qwen3Config, 40, 5120, 17408, 40),
-    "Qwen3-30B-A3B": stages_on_gpu.MODELS["Qwen3-30B-A3B"],
+    "Qwen3-30B-A3B": transformers.Qwen3MoeConfig(
+        num_hidden_layers=48,
+        hidden_size=2048,
+        moe_intermediate_size=768,
+        num_attention_heads=32,
+        num_key_value_heads=4,
+        head_dim=128,
+        num_experts=128,
+        num_experts_per_tok=8,
+        norm_topk_prob=True,
+    ),
     "Qwen3-32B": dense(transformers.Qwen3Config, 64, 5120, 25600, 64),
     "Llama-3.3-70B": dense(
         transformers.LlamaConfig,
@@ -80,7 +89,7 @@ OLDER = {
 }
 TINY: dict[str, Any] = {"num_hidden_layers": 2, "hidden_size": 64, "vocab_size": 512}
 TINY |= {"intermediate_size": 64, "moe_intermediate_size": 16}
-#: The rows of the guide's table.
+#: The rows of the manual's table.
 USUAL = [*FAMILIES, "Qwen3-8B", "Qwen3-30B-A3B"]
 
 
@@ -144,10 +153,10 @@ def file_sizes(model: Any) -> list[str]:
     """Return the sizes of the GGUF files, and of an f16 adapter on all but the experts."""
     with torch.device("meta"):
         skeleton = transformers.AutoModelForCausalLM.from_config(model)
-    architecture = GgufConverter(model)
+    converter = build_converter(model)
     layout = {}
     for name, tensor in skeleton.named_parameters():
-        layout.update(architecture.convert_tensor(name, tensor))
+        layout.update(converter.convert_tensor(name, tensor))
     sizes = [
         f"{estimate_file_size(layout, dtype) / 1e9:.1f} GB" for dtype in ("f16", "q5_0", "q4_0")
     ]

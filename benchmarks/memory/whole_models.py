@@ -19,7 +19,7 @@ from tests.null_cuda import runs
 from tests.null_cuda.build import Card
 from tests.plain_install import find_foreign_lines
 
-#: For each family, its model, and the cards of the README's table and of the guide's.
+#: For each family, its model, and the cards that the manual gives it.
 MODELS = {
     "qwen3": ("Qwen3-8B", [Card("RTX 3060", 12), Card("RTX 3050", 6)]),
     "qwen3.5": ("Qwen3.5-27B", [Card("RTX 4060 Ti", 16, 89)]),

@@ -211,21 +211,24 @@ def measure_plan(count: int) -> Row:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("mode", choices=("sizes", "forecasts", "surveys", "plans"))
-    mode = parser.parse_args().mode
+    parser.add_argument("--cards", type=int, nargs="+", default=[2, 8, 32, 128], help="of plans")
+    parser.add_argument("--json", type=Path, default=RESULTS, help="default: %(default)s")
+    options = parser.parse_args()
+    mode = options.mode
     measurements = {
         "sizes": (measure_size(*shape) for shape in SHAPES),
         "forecasts": measure_forecasts(),
         "surveys": map(measure_survey, (2, 8)),
-        "plans": map(measure_plan, (2, 8, 32, 128)),
+        "plans": map(measure_plan, options.cards),
     }
     rows = []
     with contextlib.nullcontext() if mode == "plans" else runs.guard_shaped_runs(parser):
         for row in measurements[mode]:
             print(json.dumps(row), flush=True)
             rows.append(row)
-    stored = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
+    stored = json.loads(options.json.read_text()) if options.json.exists() else {}
     stored[mode] = runs.document("network.many_machines", rows)
-    RESULTS.write_text(json.dumps(stored, indent=1) + "\n")
+    options.json.write_text(json.dumps(stored, indent=1) + "\n")
 
 
 if __name__ == "__main__":

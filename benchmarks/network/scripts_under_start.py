@@ -8,6 +8,7 @@ python -m benchmarks.network.scripts_under_start dpo
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import random
@@ -116,9 +117,16 @@ def compare_dpo(hosts: Sequence[shaped.Port], folder: Path) -> None:
             print(f"seed {seed}, {name}: {result}, {sent / 1e6:.2f} MB", flush=True)
 
 
-def main(what: str, *words: str) -> None:
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "what", choices=["all-reduce", "dpo", "rank"], help="all-reduce starts each rank"
+    )
+    parser.add_argument("address", nargs="?", help="of the first host, for a rank")
+    options = parser.parse_args()
+    what = options.what
     if what == "rank":
-        timed_rank(*words)
+        timed_rank(options.address)
         return
     if why := shaped.why_not():
         sys.exit(why)
@@ -133,4 +141,4 @@ def main(what: str, *words: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:] or sys.exit(__doc__))
+    main()

@@ -89,7 +89,9 @@ def train(scheme: str, steps: int, seed: int = 0) -> Run:
     return Run(statistics.fmean(squared_gradients), errors)
 
 
-def draw(rows: list[dict[str, Any]], errors: dict[str, list[float]], file: Path) -> None:
+def draw(
+    rows: list[dict[str, Any]], errors: dict[str, list[float]], lengths: list[int], file: Path
+) -> None:
     """Draw the messages' errors in the longest run, and the gradient over the runs' lengths."""
     from matplotlib.figure import Figure
 
@@ -99,12 +101,12 @@ def draw(rows: list[dict[str, Any]], errors: dict[str, list[float]], file: Path)
         name = row["name"]
         style = {"color": f"C{number}", "label": name}
         if name == "float32":  # It is drawn wide, since AQ-SGD would hide it.
-            gradients.loglog(LENGTHS, row["squared_gradient"], linewidth=6, alpha=0.4, **style)
+            gradients.loglog(lengths, row["squared_gradient"], linewidth=6, alpha=0.4, **style)
             continue
-        gradients.loglog(LENGTHS, row["squared_gradient"], marker=".", **style)
+        gradients.loglog(lengths, row["squared_gradient"], marker=".", **style)
         # AQ-SGD's first epoch has no error.
         messages.loglog(range(2, len(errors[name]) + 1), errors[name][1:], **style)
-    messages.set(xlabel=f"epoch of a run of {LENGTHS[-1]:,} steps", ylabel="relative error")
+    messages.set(xlabel=f"epoch of a run of {lengths[-1]:,} steps", ylabel="relative error")
     messages.set_title("Messages in two bits")
     gradients.set(xlabel="steps of the run, T", ylabel="squared norm", title="The true gradient")
     messages.legend(*gradients.get_legend_handles_labels(), loc="center left")
@@ -120,23 +122,26 @@ def main() -> None:
     parser.add_argument(
         "--out", type=Path, default=OUT / "aq-sgd-guarantee", help="default: %(default)s"
     )
-    folder = parser.parse_args().out
+    parser.add_argument("--steps", type=int, nargs="+", default=LENGTHS, help="of each run")
+    options = parser.parse_args()
+    folder = options.out
+    lengths = sorted(options.steps)
     folder.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
     rows = []
     errors = {}
     for name, scheme in SCHEMES.items():
-        runs = [[train(scheme, steps, seed) for seed in range(SEEDS)] for steps in LENGTHS]
+        runs = [[train(scheme, steps, seed) for seed in range(SEEDS)] for steps in lengths]
         squares = [statistics.fmean(run.squared_gradient for run in seeds) for seeds in runs]
         errors[name] = torch.tensor([run.errors for run in runs[-1]]).mean(0).tolist()
         ends = {"second_error": errors[name][1], "last_error": errors[name][-1]}
         rows.append({"name": name, "scheme": scheme, "squared_gradient": squares, **ends})
         shown = ", ".join(f"{square:.4f}" for square in squares)
-        print(f"{name}: squared gradients of {shown} for T = {LENGTHS};", end=" ")
+        print(f"{name}: squared gradients of {shown} for T = {lengths};", end=" ")
         print("errors from {second_error:.4f} to {last_error:.4f}".format(**ends), flush=True)
     results = document("papers.aq_sgd_guarantee", rows)
     (folder / "guarantee.json").write_text(json.dumps(results, indent=1) + "\n")
-    draw(rows, errors, folder / "guarantee.png")
+    draw(rows, errors, lengths, folder / "guarantee.png")
     print(f"the plot is {folder / 'guarantee.png'}")
 
 

@@ -8,6 +8,7 @@ python -m benchmarks.papers.pca_convergence    # two minutes
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import warnings
 from collections.abc import Iterator
@@ -59,6 +60,7 @@ def count_updates(samples: int, seed: int, momentum: float | None) -> int | None
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     torch.set_num_threads(1)
     for gap in (0.1, 0.01, 0.001):
         data = with_gap(gap)

@@ -32,6 +32,10 @@ FAKE_GPU = Path(__file__).parents[2] / "tests" / "fake_gpu"
 RUN = "--lora.rank 8 --lora.targets all-linear --data.pack false --data.loss assistant"
 RUN += " --train.batch 12 --steps 4 --data.validation 0 --device cuda --threads 1 --json"
 EVEN = "--pipeline.microbatches 12"
+TEMPLATE = (
+    "{% for m in messages %}{% if m.role == 'assistant' %}{% generation %}{{ m.content }} </s>"
+    "{% endgeneration %}{% else %}{{ m.content }} {% endif %}{% endfor %}"
+)
 
 
 class Case(NamedTuple):
@@ -66,11 +70,21 @@ CASES = {
 }
 
 
+def save_tokenizer(folder: Path, size: int) -> None:
+    """Write a tokenizer with a chat template, whose words are the numbers below ``size``."""
+    import transformers
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    words = Tokenizer(models.WordLevel({"</s>": 0} | {str(k): k for k in range(1, size)}, "</s>"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    transformers.PreTrainedTokenizerFast(
+        tokenizer_object=words, eos_token="</s>", chat_template=TEMPLATE
+    ).save_pretrained(folder)
+
+
 def write_inputs(folder: Path) -> None:
     """Write a model of 12 blocks with its tokenizer, and chats of 96 tokens."""
     import transformers
-
-    from benchmarks.memory.stages_on_gpu import save_tokenizer
 
     sizes = {"hidden_size": 256, "intermediate_size": 768, "num_hidden_layers": 12}
     config = transformers.LlamaConfig(vocab_size=4000, num_attention_heads=8, **sizes)

@@ -257,10 +257,10 @@ class Host:
         for part, methods in PARTS.items():
             for owner, name in methods:
                 setattr(owner, name, ACCOUNTS.watch(part, getattr(owner, name)))
-        address = "127.0.0.1", args.port + rank
+        address = "127.0.0.1", args.ports[rank]
         self.node = Node(Key(args.key), address, address[0], [address[1]])
         other.send(self.node.info)
-        cards = sorted([self.node.info, other.recv()], key=lambda card: card.port)
+        cards = sorted([self.node.info, other.recv()], key=lambda card: args.ports.index(card.port))
         self.node.call(lambda: self.node.meet(cards))
         self.node.run(asyncio.sleep(0))
         init_process_group(self.node, [card.name for card in cards], 60)
@@ -386,7 +386,7 @@ def main() -> None:
     parser.add_argument("--mbit", type=float, default=50, help="of the link; 0: no limit")
     parser.add_argument("--ahead", type=int, default=4, help="the depth of the schedule")
     parser.add_argument("--launching", type=float, default=0.0, help="a share of each pass")
-    parser.add_argument("--port", type=int, default=41300, help="of the first of two on loopback")
+    parser.add_argument("--ports", type=int, nargs=2, default=[41300, 41301], help="on loopback")
     parser.add_argument("--json", type=Path, help="the result file")
     args = parser.parse_args()
     args.key = Key().text

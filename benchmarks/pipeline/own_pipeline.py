@@ -55,12 +55,17 @@ def compute_loss(logits: Tensor, target: Tensor) -> Tensor:
 
 
 def train(
-    config: ModelConfig, stages: int, epochs: int, seed: int, plan: tuple[str, str] | None
+    config: ModelConfig,
+    steps: int,
+    stages: int,
+    epochs: int,
+    seed: int,
+    plan: tuple[str, str] | None,
 ) -> dict[str, Any]:
     """Return the validation loss without links, and each epoch's share of float32's bytes."""
     rows, validation = load_rows(config.context)
     order = torch.Generator().manual_seed(seed)
-    rows = rows[torch.randperm(len(rows), generator=order)[: STEPS * BATCH // epochs]]
+    rows = rows[torch.randperm(len(rows), generator=order)[: steps * BATCH // epochs]]
     torch.manual_seed(seed)
     model = nn.Sequential(*[build_stage(config, index, stages, seed) for index in range(stages)])
     links = tw.simulate_links(model, list(model)[:-1] if plan else [], *(plan or ()))
@@ -68,7 +73,7 @@ def train(
     # by 0.01, up or down.
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95))
     decay = torch.optim.lr_scheduler.OneCycleLR(
-        optimizer, 1e-3, STEPS, pct_start=0.1, cycle_momentum=False
+        optimizer, 1e-3, steps, pct_start=0.1, cycle_momentum=False
     )
     reports = [links.report()]
     for _ in range(epochs):
@@ -93,14 +98,14 @@ def train(
     }
 
 
-def measure_losses() -> list[dict[str, Any]]:
+def measure_losses(steps: int) -> list[dict[str, Any]]:
     config = ModelConfig(context=64)
     rows = []
     for epochs, seed in itertools.product((1, 4), range(3)):
-        exact = train(config, 1, epochs, seed, None)["loss"]
+        exact = train(config, steps, 1, epochs, seed, None)["loss"]
         for stages in (2, 4):
             row = {"stages": stages, "epochs": epochs, "seed": seed, "uncompressed_loss": exact}
-            rows.append(row | train(config, stages, epochs, seed, PLANS["default"]))
+            rows.append(row | train(config, steps, stages, epochs, seed, PLANS["default"]))
             print(json.dumps(rows[-1]), flush=True)
     return rows
 
@@ -193,6 +198,7 @@ def measure_speed() -> list[dict[str, Any]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("what", choices=["loss", "speed", "rank"], help="speed starts each rank")
+    parser.add_argument("--steps", type=int, default=STEPS, help="of loss, a multiple of 4")
     parser.add_argument("--json", type=Path, help="default: a file in benchmarks/results")
     args = parser.parse_args()
     out = args.json or RESULTS / f"own_pipeline_{args.what}.json"
@@ -201,7 +207,7 @@ def main() -> None:
         time_rank()
         return
     if args.what == "loss":
-        rows = measure_losses()
+        rows = measure_losses(args.steps)
     else:
         with guard_shaped_runs(parser):
             rows = measure_speed()

@@ -5,6 +5,7 @@ python -m benchmarks.pipeline.timeline docs/images/timeline.svg
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import json
 import subprocess
@@ -35,7 +36,10 @@ def passes(schedule: str) -> list[dict]:
     return [one for one in found if one["args"]["step"] == found[-1]["args"]["step"]]
 
 
-def main(path: str) -> None:
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("file", type=Path, help="the SVG file to write")
+    path = parser.parse_args().file
     figure = Figure((7.6, 2.9), layout="constrained")
     for axes, schedule in zip(figure.subplots(2, sharex=True), SCHEDULES, strict=True):
         events = passes(schedule)
@@ -54,4 +58,4 @@ def main(path: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main()

@@ -177,7 +177,39 @@ class LinkCounters:
         return round(self.value_bytes * values)
 
     def report(self) -> dict[str, Any]:
-        """Plain numbers for a summary; see docs/reference/run-folder.md."""
+        """Return the counts as plain numbers.
+
+        A run adds the keys from ``replica`` on where they apply, and an exchange adds its own.
+
+        Keys:
+            edge: The number of the stage before the link.
+            direction: ``forward`` carries activations, and ``backward`` their gradients. ``rows``
+                carries the used rows of a tied embedding, and ``tied`` the gradients of shared
+                parameters.
+            codec: The link's scheme, in its canonical spelling.
+            messages, rested: The number of training messages that were sent, and of those that were
+                not sent because a frozen stage was skipped.
+            payload_bytes, header_bytes: The bytes of codes and scales, and those of frame headers
+                and checksums.
+            values, raw_bytes: The number of values, and their bytes in float32.
+            side_values: The values of a further tensor that has its own scheme, such as the
+                difference of ``--dpo``. The bits per value average both tensors.
+            bits_per_value, steady_bits_per_value: The bits per value with headers over the whole
+                run, and the same without first visits, or null.
+            hit_rate: The share of values, apart from ``side_values``, whose sample was cached.
+            gain_db: The decibels that prediction has saved, for each kind of section.
+            sent_bytes, uncompressed_bytes: The bytes with the transport's overhead, and those that
+                torch would have sent.
+            kinds: The messages, bytes and values of each kind of section in the wire format.
+            evaluation_messages, evaluation_bytes: The traffic of evaluation, which the keys above
+                exclude.
+            evaluation_sent_bytes, evaluation_uncompressed_bytes: The same for ``sent_bytes`` and
+                ``uncompressed_bytes``.
+            replica, rank, stages: The sender's replica. An exchange also has its rank and that
+                rank's stages.
+            exchange, shares, reason: The spec of an exchange. An adaptive one also has the shares
+                that it has chosen, and its reason.
+        """
         t = self.training
         return {
             "edge": self.edge,

@@ -1,4 +1,4 @@
-"""The wire format: header, section table, payloads, checksum (docs/reference/wire-format.md).
+"""The wire format: header, section table, payloads, checksum (docs/formats/wire-format.md).
 
 Nothing in a received frame is trusted: every count and length is checked against the data,
 and the checksum (XXH3, 64 bits) is verified before the section table is read.
@@ -81,7 +81,7 @@ class Kind(enum.IntEnum):
     """The type of a ``Section``, which determines its contents and its effect on the receiver.
 
     For example, a ``VALUE`` changes no state, a ``FIRST`` becomes the reference of its rows, and a
-    ``CHANGE`` is added to that reference. ``docs/reference/wire-format.md`` lists all kinds.
+    ``CHANGE`` is added to that reference. ``docs/formats/wire-format.md`` lists all kinds.
     """
 
     VALUE = 0  # a value; touches no state

@@ -59,7 +59,7 @@ def refusal():
 
 def test_a_cpu_build_gets_the_commands_of_the_guide(nvidia_smi):
     nvidia_smi(answering())
-    guide = (Path(__file__).parents[2] / "docs/guide/install.md").read_text().splitlines()
+    guide = (Path(__file__).parents[2] / "docs/start/install.md").read_text().splitlines()
     uninstall, install = (line for line in guide if line.startswith("pip ") and " torch" in line)
     cause = f"{FOUND}, but torch {torch.__version__} is a build without CUDA"
     for line in (

@@ -1,4 +1,4 @@
-"""A strict ``cuda`` or ``mps`` device for a CPU-only torch on Linux; see docs/reference/devices.md.
+"""A strict ``cuda`` or ``mps`` device for a CPU-only torch on Linux; see docs/developers/tests.md.
 
 The CPU's kernels compute the values, and the rules are those of the real device:
 

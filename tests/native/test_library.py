@@ -154,6 +154,6 @@ def test_on_windows_the_compiler_of_the_guide_is_advised(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.platform", "win32")
-    guide = Path(__file__).parents[2] / "docs/guide/mac-and-windows.md"
+    guide = Path(__file__).parents[2] / "docs/start/install.md"
     (command,) = (line for line in guide.read_text().splitlines() if line.startswith("winget "))
     assert command in Loader(tmp_path / "none").why_missing()

@@ -1,4 +1,4 @@
-"""Runs thinwire on torch's CUDA build without a card; see docs/reference/devices.md.
+"""Runs thinwire on torch's CUDA build without a card; see docs/developers/tests.md.
 
 CUDA's runtime, its driver and cuBLAS are replaced by functions that do nothing. The CPU computes
 small tensors of integers, and floats read as a constant or as noise. The card has its nominal

@@ -4,8 +4,7 @@ total.
 Similar to TAH-Quant (He et al. 2025, arXiv 2506.01352): tiles of 32 values with a scale each, more
 bits for tiles with a wider range, and a Hadamard rotation if an outlier dominates. Unlike there, a
 scale is one byte that includes the rotation flag, the bit widths (2 to 8) follow from the scales,
-so that no map is sent, and there is no pivot; ``benchmarks/codecs/tile_design`` compares the
-choices, and ``thinwire.native.tile`` defines the arithmetic.
+so that no map is sent, and there is no pivot. ``thinwire.native.tile`` defines the arithmetic.
 
 Error: let P be a tile's peak, the largest magnitude in it or, if smaller, in its rotation; s <=
 1.0625 * 2**(1-w) * P the step of a tile of w bits, and up to twice that if P is below 1/64 of the

@@ -101,7 +101,7 @@ class Replicating(ABC):
 
     @abstractmethod
     def report(self) -> dict[str, Any]:
-        """Return this rank's traffic as plain numbers; see docs/reference/data-parallel.md."""
+        """Return this rank's traffic as plain numbers; see docs/reference/json.md."""
 
     @abstractmethod
     def take_timers(self) -> dict[str, float]:

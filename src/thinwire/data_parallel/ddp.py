@@ -144,7 +144,7 @@ def compress_ddp(
 
     Args:
         ddp: The wrapped model. It must not have a communication hook yet.
-        spec: The exchange that averages the gradients; see docs/reference/data-parallel.md.
+        spec: The exchange that averages the gradients; see docs/library/data-parallelism.md.
             Default: ``"int4:symmetric,round=stochastic"``.
         scaler: The gradient scaler that scales the loss, if there is one. Residuals are then kept
             unscaled.

@@ -188,7 +188,7 @@ class CompressedFSDP:
             self._scatters[module] = scatter
 
     def report(self) -> dict[str, Any]:
-        """Return this rank's traffic as plain numbers; see docs/reference/data-parallel.md."""
+        """Return this rank's traffic as plain numbers; see docs/reference/json.md."""
         return self.peers.counters.report()
 
     def close(self) -> None:

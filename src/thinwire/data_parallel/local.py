@@ -78,7 +78,7 @@ class LocalSteps(Averages):
             copied from the first rank.
         every: The number of inner steps in a round, that is, between two exchanges.
         group: The process group of the replicas. If None, the default process group is used.
-        spec: The exchange that averages the progress; see docs/reference/data-parallel.md.
+        spec: The exchange that averages the progress; see docs/library/data-parallelism.md.
             Default: ``"ef(int4:symmetric)"``.
         lr: The learning rate of the outer optimizer. ``lr=1, momentum=0`` is local SGD, which is
             the right choice for a small ``every``. Default: DiLoCo's 0.7, or 1.4 with

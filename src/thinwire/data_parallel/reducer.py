@@ -1,7 +1,7 @@
 """``GradientReducer``: average gradients over replicas after the step's backward passes.
 
 A call after the schedule's step is correct under every schedule, including those that split the
-backward pass, which the hooks of DDP and FSDP2 miss; see docs/reference/data-parallel.md.
+backward pass, which the hooks of DDP and FSDP2 miss; see docs/library/data-parallelism.md.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class GradientReducer(Averages):
         params: A module, its parameters, or (name, parameter) pairs as ``named_parameters`` yields
             them. They must be the same on all ranks. Names make checkpoints readable.
         group: The process group of the replicas. If None, the default process group is used.
-        spec: The exchange that averages the gradients; see docs/reference/data-parallel.md.
+        spec: The exchange that averages the gradients; see docs/library/data-parallelism.md.
             Default: ``"int4:symmetric,round=stochastic"``.
         seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
         bucket: The maximum number of values that are averaged at a time, unless a single tensor

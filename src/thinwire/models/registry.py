@@ -62,7 +62,7 @@ def find_adapter(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None =
     raise ValueError(
         f"{name} is not a known architecture; give example=, one micro-batch of model inputs, "
         "or, if its modules run one after the other, "
-        f"write tw.register_adapter({name}, tw.Chain({children})), or see docs/reference/models.md"
+        f"write tw.register_adapter({name}, tw.Chain({children})), or see docs/guides/models.md"
     )
 
 

@@ -70,7 +70,8 @@ class Loader:
             return []
         with self._lock:
             is_first, self._warned = not self._warned, True
-        # docs/guide/mac-and-windows.md has the measurement.
+        # On one core, the default codecs take 0.3 to 0.5 s instead of 0.01 s to encode and decode
+        # 640 tokens of an 8B model.
         cost = "compression on the CPU is about 40 times slower without thinwire's kernels"
         return [f"note: {cost} ({self._reason})"] if is_first else []
 

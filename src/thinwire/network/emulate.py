@@ -5,7 +5,7 @@ upstream rate, everything that it receives its downstream rate. A message sent a
 the sender's upstream is free, takes size / rate, and arrives ``latency`` later; a receiver that was
 not ready delays the start, as gloo does. The rate is that of the wire, as ``tc`` shapes it: each
 message includes the Ethernet, IP and TCP headers of its packets, which leaves 95.6 % of the rate
-for data. benchmarks/tools/link_emulation.py compares this with a shaped link.
+for data.
 
 No thread sleeps for a link: the sender stamps the message with its start in the upstream queue, and
 the receiver's ``wait``, which would block as long on a real link, returns at the time of arrival.

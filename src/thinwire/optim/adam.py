@@ -56,7 +56,7 @@ class QuantizedAdam(Optimizer):
         warmup: The number of steps before compression starts, at least 1. The variance is frozen
             at their end, so they should outlast the warm-up of the learning rate.
         group: The process group of the replicas. If None, the default process group is used.
-        spec: The exchange that averages the momentum; see docs/reference/data-parallel.md.
+        spec: The exchange that averages the momentum; see docs/library/data-parallelism.md.
             Default: ``"ef(int4:symmetric)"``.
         seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
         deadline: The timeout in seconds for each message, and for the ranks to connect.
@@ -328,7 +328,7 @@ class QuantizedAdam(Optimizer):
         return checked
 
     def report(self) -> dict[str, Any]:
-        """Return this rank's traffic as plain numbers; see docs/reference/data-parallel.md."""
+        """Return this rank's traffic as plain numbers; see docs/reference/json.md."""
         return self._compressed.report()
 
     def take_timers(self) -> dict[str, float]:

@@ -77,7 +77,7 @@ def register_optimizer(name: str, *, yields: bool = False, **defaults: Any) -> C
     are numbers, strings, booleans, tuples of numbers or codecs. The exceptions are those that the
     training run supplies: ``weight_decay``, ``transport``, ``group``, ``seed``, ``deadline`` and
     ``steps_of_epoch``. An optimizer that takes ``transport`` communicates with the other replicas
-    by itself; see docs/reference/plugins.md.
+    by itself; see docs/library/plugins.md.
 
     Args:
         name: The name in spec strings, of the form ``[a-z][a-z0-9_-]*``.

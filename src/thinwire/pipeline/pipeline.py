@@ -543,9 +543,18 @@ class Pipeline:
     def reference_reports(self) -> list[dict[str, Any]]:
         """Return the number and size of the references of all links (collective).
 
-        Returns:
-            One dictionary for each store, with the fields that ``docs/reference/run-folder.md``
-            describes. The list is the same on all ranks.
+        The list has a dictionary for each end of a link, and is the same on all ranks.
+
+        Keys:
+            rank, edge, direction, tensor, role: The end of the link that holds this cache.
+            precision: The format in which the references are stored.
+            samples, bytes: The number of cached samples, and the size of their references.
+            ram_bytes, disk_bytes: The bytes in RAM, and those of the files on disk.
+            capacity: The most bytes that the cache may hold, or None.
+            read_bytes, written_bytes: The traffic with the disk.
+            late, stalled_s: The rows that were needed before they had been read, and the seconds
+                for which training has waited for the disk.
+            lost: The rows that could not be read, or were damaged.
         """
         stores = [{"rank": self.rank, **store} for store in self._references.facts()]
         return self.gather_list(stores)

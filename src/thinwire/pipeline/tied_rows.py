@@ -9,7 +9,7 @@ it alone needs optimizer state. The copy of a borrower is stale, except for thes
 3. a borrower returns the summed gradient of each row once, after the last one.
 
 Both travel while the stages compute, except for the rows of the first micro-batch and the gradients
-of the last one. docs/reference/wire-format.md describes the messages.
+of the last one. docs/formats/wire-format.md describes the messages.
 """
 
 from __future__ import annotations

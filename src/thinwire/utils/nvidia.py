@@ -31,7 +31,7 @@ class _Build(NamedTuple):
         return card.capability is None or card.capability in self.capabilities
 
 
-#: The builds that are advised, the preferred one first; docs/guide/install.md names the same.
+#: The builds that are advised, the preferred one first; docs/start/install.md names the same.
 _BUILDS = (_Build("cu130", 13, range(75, 130)), _Build("cu126", 12, range(50, 100)))
 #: nvidia-smi takes a second or two to wake an idle card, and hangs on a faulty one.
 _TIMEOUT_S = 5.0

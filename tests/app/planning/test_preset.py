@@ -1,4 +1,4 @@
-"""The defaults of ``thinwire finetune`` are those of docs/reference/fine-tuning.md."""
+"""The defaults of ``thinwire finetune`` are those of docs/guides/fine-tuning.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The answers of ``StoredRun`` follow the files that docs/reference/run-folder.md describes."""
+"""The answers of ``StoredRun`` follow the files that docs/formats/run-folder.md describes."""
 
 import json
 

@@ -264,10 +264,10 @@ _INSTEAD = {
     "--version": ("version",),
 }
 _PLATFORM_NOTES = {
-    "darwin": "macOS was tested only in a simulation under Linux; see docs/reference/machines.md",
-    "win32": "Windows was tested only under Wine; see docs/reference/machines.md",
+    "darwin": "macOS was tested only in a simulation under Linux; see docs/start/install.md",
+    "win32": "Windows was tested only under Wine; see docs/start/install.md",
 }
-_UNTESTED_NOTE = "this system is untested; see docs/reference/machines.md"
+_UNTESTED_NOTE = "this system is untested; see docs/start/install.md"
 _EXAMPLES = """
 examples:
   thinwire plan Qwen/Qwen3.5-27B chats.jsonl --cards "2x RTX 4060 Ti 16GB" --upload 20mbit

@@ -17,7 +17,13 @@ _EXAMPLES = """examples:
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run ``thinwire convert`` with these arguments, and return its exit code."""
+    """Run ``thinwire convert`` with these arguments, and return its exit code.
+
+    Keys:
+        settings: The settings of thinwire that the file stands for.
+        left_out: All settings of the file that thinwire does not follow.
+        changes_result: Those of them whose omission changes the result.
+    """
     parser = Parser(
         "thinwire convert",
         "Print the YAML file of axolotl or TRL as settings, in TOML.",

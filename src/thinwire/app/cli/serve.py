@@ -64,7 +64,13 @@ class _Endpoint:
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run ``thinwire serve`` with these arguments, and return its exit code."""
+    """Run ``thinwire serve`` with these arguments, and return its exit code.
+
+    Keys:
+        url: The base URL of the server.
+        models: The names under which clients can ask for a model.
+        context: The most tokens that a conversation may have.
+    """
     parser = generate.build_parser("serve", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
     add = parser.add_argument
     add("--host", help="the address to answer at; any but loopback needs a key (default 127.0.0.1)")

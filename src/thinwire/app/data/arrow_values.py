@@ -3,6 +3,15 @@
 Arrow gives all values at one place of a column the same type. It fills the keys that an object
 lacks with null, widens integers that stand beside fractions, and turns dates into timestamps. Where
 values differ too much for that, the datasets library stores each as a text of Arrow's JSON type.
+
+Some details are not in the file, and are read as follows:
+
+* Outside of the JSON type, keys have the order of the schema. A null stays only if its key never
+  has another value, and its object has no other null.
+* A whole number among floats is 2. It is 2.0 if no fraction is found at that place.
+* A timestamp is spelled 2031-05-01T09:30:00, or 2031-05-01 at midnight.
+* In the JSON type, a text that is valid JSON is decoded, unless it is a content or an answer that
+  is a number or has blanks between its values. datasets has rounded fractions to ten digits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The limits on data. They are above what users bring, and docs/reference/data.md lists them."""
+"""The limits on data. They are above what users bring, and docs/guides/data.md lists them."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ runs. A mend of reading gets none, since a run keeps its samples or migrates. Da
 evaluated are read by today's rules, so that all runs get the same tokens: code that reads them asks
 with ``data.reading_rules``, and code that builds the model with ``data.rules``.
 
-Other code may pass the number on, but never compares it. ``docs/guide/upgrading.md`` tells users
-the main limits of each version, and sends them here for all differences.
+Other code may pass the number on, but never compares it. ``docs/formats/compatibility.md`` tells
+users the main limits of each version, and sends them here for all differences.
 """
 
 from __future__ import annotations

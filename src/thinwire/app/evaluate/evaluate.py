@@ -120,7 +120,27 @@ def evaluate_run(
     request: EvalRequest,
     screen: Console,
 ) -> dict[str, Any]:
-    """Do ``score_run``, print the scores, and return them as JSON values."""
+    """Do ``score_run``, print the scores, and return them as JSON values.
+
+    Keys:
+        run, step: The run's folder and the scored step. For a model that is no run, they are its
+            name and null.
+        split, samples: The scored split, and the number of its samples.
+        digest: A hash of the scored tokens, as in ``scores.jsonl``.
+        counted: The tokens that a causal model's loss counts, as a value of ``--data.loss``.
+        may_be_trained, trained: Whether the run may have trained on some of the samples, and the
+            number of records that are known to be training data.
+        recalibrated: Whether the model was recalibrated for the evaluation.
+        scores: A list of scores, each with ``model`` (``tuned``, ``base`` or ``export``),
+            ``split``, ``codec``, ``plan`` and ``loss``. Some kinds of models add ``accuracy``,
+            ``f1`` or ``perplexity``. An export's score also has ``dtype``, ``merge_into``, ``kl``
+            and ``generated``.
+        generated: With ``--generate``, the numbers of ``prompts`` and ``matches``, the share
+            ``exact_match`` with its ``standard_error``, the prompts ``left_out``, a ``digest``, and
+            all ``answers``. Each answer has ``prompt``, ``expected``, ``answer``, ``exact``,
+            ``thought`` and ``is_cut_in_thought``.
+        generated_base: The same for the base model, with ``--base``.
+    """
     result = score_run(config, data, place, run_folder, request, screen, EarlierScores())
     print_results(screen, [result])
     return result.document

@@ -124,7 +124,17 @@ class Conversation:
         self._turns: list[dict[str, Any]] = []
 
     def run_loop(self, system: str) -> dict[str, Any]:
-        """Chat until the input ends, at first with this system prompt; return all turns."""
+        """Chat until the input ends, at first with this system prompt; return all turns.
+
+        The caller adds ``context``.
+
+        Keys:
+            system: The system prompt at the end of the chat.
+            context: The most tokens that a conversation may have.
+            turns: Each turn has the ``prompt``, the answer's ``text`` and ``thought``, their
+                ``tokens`` and times, ``has_ended`` and ``is_cut_in_thought``. It also has the
+                ``prompt_tokens``, the ``reused_tokens`` among them, and the ``sent_bytes``.
+        """
         self._system = system
         if self._is_tty:
             with contextlib.suppress(ImportError):  # It lets ``input`` edit and recall lines.

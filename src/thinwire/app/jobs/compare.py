@@ -82,7 +82,15 @@ def run_comparison(
 
 
 def compare_summaries(runs: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
-    """Compare speed, traffic and loss of ``compressed`` with ``fp32`` and ``bf16``."""
+    """Compare speed, traffic and loss of ``compressed`` with ``fp32`` and ``bf16``.
+
+    Keys:
+        against_fp32, against_bf16: The comparison with each of these runs. ``speedup_step`` is the
+            ratio of the median step times, ``speedup_run`` that of the times of all steps, and
+            ``traffic_ratio`` that of the training bytes. ``val_loss_difference`` and
+            ``val_loss_codec_difference`` are the compressed run's loss minus the other's. Image
+            classifiers also have such differences for accuracies and the test split.
+    """
     ours = runs["compressed"]
     sent = count_training_bytes(ours)
     return {

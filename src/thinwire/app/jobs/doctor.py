@@ -37,7 +37,18 @@ _LANES = 4
 
 
 def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) -> dict[str, Any]:
-    """Measure and print the results (collective); returns them as JSON values on all ranks."""
+    """Measure and print the results (collective); returns them as JSON values on all ranks.
+
+    Keys:
+        date: The time of the measurement.
+        ranks: The machine, network interface, software and speed of each rank, and the times of its
+            stages.
+        links: The measurements of each link that training would use, in seconds and bit/s.
+        pings: The ``latency`` of every pair of ranks, and whether the pair is ``relayed`` by the
+            first machine.
+        coding: The bytes of a message on each link, and the seconds to encode and decode it.
+        findings: The problems that were found, each with its remedy.
+    """
     facts = describe_machine(Path(config.checkpoint.dir or "."))
     world = dist.group.WORLD
     if isinstance(world, SealedGroup):  # Its address counts, and not where gloo would listen.

@@ -37,7 +37,40 @@ from thinwire.utils.weight_formats import FORMATS
 
 @share_models()
 def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> dict[str, Any]:
-    """Return the plan of a run as JSON values; see docs/reference/planning.md.
+    """Return the plan of a run as JSON values.
+
+    ``thinwire plan`` adds the keys from ``machines`` on.
+
+    Keys:
+        nf4: The alternative with weights in NF4, with the ``option`` that chooses it. It is null
+            unless the plan has int6 or int5.
+        fits, error: Whether the run fits. If it does not, there is no other key than the error.
+        model_kind, dtype, lora_targets, trained_parameters: The model as it would be trained.
+        batch, batch_counts: The size of a batch, and whether it counts a ``sample`` or a ``pair``.
+        chosen, alone, all: The arrangement to take, those on single machines, and the fastest one
+            on all machines. Each has its ``kind``, ``machines``, ``weights``, ``hours`` and the
+            memory of its ``devices``. ``float32_hours`` is the time if its cards have to change
+            from float16 to float32, or null if none of ``--cards`` can.
+        images: Their ``count`` and ``tokens``, and the ``hours``, ``memory_bytes`` and
+            ``disk_bytes`` that it takes to encode them. It is null without images.
+        model_bytes, download_bytes: The size of the model's files, and the part that this computer
+            lacks.
+        others_weight_bytes: The weights that the other machines hold.
+        machine_download_bytes: The bytes that each machine downloads for its stages if its cache is
+            empty. The first one fetches more while it waits, and the rest for a merged export.
+        loading_seconds: The time in which the slowest machine reads and quantizes its weights, at
+            each start of a command. The ``hours`` leave it out.
+        checkpoint_bytes, reference_bytes: The most disk space for checkpoints with the result, and
+            for cached activations.
+        export_bytes, merged_bytes: The size of an export as GGUF in ``q8_0``, and of one in
+            float32.
+        free_disk_bytes: This computer's free disk space, which is assumed for all machines.
+        more_disk: If caching all samples would save time, the ``bytes`` that each machine lacks,
+            the ``ref_disk`` to set, and the ``hours`` then.
+        is_sampled: Whether the numbers come from a sample of large data.
+        machines, cards, from_data_sheets, notes: The machines and cards that were assumed, whether
+            their speeds come from data sheets, and the other assumptions.
+        command: The ``finetune`` command that starts the run.
 
     Raises:
         ConfigError: The run does not fit, or a setting is invalid.

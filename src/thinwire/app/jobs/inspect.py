@@ -58,7 +58,27 @@ def inspect_run(folder: Path, as_json: bool, resume_command: Callable[[Path], st
 
 
 def build_run_document(folder: Path) -> dict[str, Any]:
-    """Describe the run and its local checkpoints as JSON; see docs/reference/run-folder.md."""
+    """Describe the run and its local checkpoints as JSON values.
+
+    Keys:
+        folder, run: The run's folder and id.
+        step, steps: The step that the run has reached, and the number of steps that it is to take.
+        complete, running: Whether the run is complete, and whether it is running on this machine.
+        resumable_step: The newest step whose checkpoint is intact here, or null.
+        plan: The schemes of the links, and the exchange between replicas.
+        schedule, replicas, stages, processes, microbatches, microbatch_tokens, transport: The run's
+            settings of these names.
+        encrypted: Whether the run's machines have met by ``join``, which encrypts their links.
+        checkpoints: The ``rank``, ``step``, ``bytes``, ``processes`` and ``references`` of each
+            shard. Its ``state`` is ``complete``, ``damaged`` or ``partial``, and ``why`` gives the
+            reason.
+        references: The ``rank``, ``edge``, ``direction``, ``role``, ``scheme``, ``keys``,
+            ``bytes``, ``precision`` and ``hits`` of the cache at each end of a link.
+        reference_files: Each rank's number of ``files`` and their ``bytes`` in its folder
+            ``references/``.
+        links, exchanges, traffic: The traffic so far, as in ``summary.json``.
+        versions: The software versions that have saved the newest checkpoint.
+    """
     run_info = RunInfo.read(folder)
     config = StoredRun(folder).read_config()
     if config.compare:

@@ -86,7 +86,35 @@ def preview_data(config: Config, preset_lines: Sequence[str] | None = None) -> i
 
 
 def build_data_preview(config: Config) -> dict[str, Any]:
-    """Describe the data as JSON values; see docs/reference/data.md."""
+    """Describe the data as JSON values.
+
+    Keys:
+        path: The data, as they were named.
+        format: ``csv``, ``tsv``, ``json``, ``jsonl``, ``parquet``, ``arrow``, ``xlsx``, ``ods``,
+            ``xls``, ``text`` or ``images``. Several formats are separated by commas.
+        rows, complete: The number of records that are kept, and whether the preview had time to
+            read all.
+        columns: The columns of all tables, as the files name them.
+        splits: The number of records in ``train``, ``validation`` and ``test``, before
+            ``--data.validation`` takes its share.
+        classes: The number of training records of each class, in the order of the model's outputs.
+        samples: The first three samples. Each has a ``text`` (at most 100,000 characters, perhaps
+            with a ``text_pair``), ``messages`` (with ``tools`` and ``chat_template_kwargs``) or an
+            ``image``, its ``label`` or ``tags``, and ``where`` it stands. With a model, it also has
+            its ``tokens``, which of them the loss ``counts``, these as text (``learned``), all as
+            text (``rendered``), and the same for each of its ``branches``. With ``--dpo``,
+            ``rejected`` has the other answer, and ``prompt_length`` counts the prompt's messages or
+            characters.
+        images: The number of distinct images in chats. A sample lists its own ``images``, each with
+            ``name``, ``path``, ``where``, ``digest``, ``width``, ``height`` and, with a model,
+            ``tokens``.
+        left_out: ``what`` is left out and ``why``, its ``count``, and for rows their first
+            ``places``.
+        notes: How unusual files were read, and classes that may be typing errors. A run prints them
+            too.
+        mix, share: With ``--data.mix``, all these keys for each data set, each with its share of
+            the mix.
+    """
     path = config.data.path
     assert path is not None
     if config.data.mix:

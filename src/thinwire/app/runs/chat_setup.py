@@ -42,9 +42,11 @@ class ChatSetup:
         stop_tokens: The tokens that end an answer, first the one that training ends it with.
         thinks: Whether ``arguments`` turn thinking on.
         date: The date that the template writes, if it writes one.
-        max_pixels: The limit with which the model has learned to see images, if it has.
+        max_pixels: The limit with which the model has learned to see images, if it has. It is
+            never 0.
         raise_pixels: Whether that limit has also raised the processor's own.
         joins_texts: Whether its run was told to join prompts and completions without the template.
+            ``eval`` then joins them too, but further training does not.
         sampling: The result of ``read_sampling``.
     """
 

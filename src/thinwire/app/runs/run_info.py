@@ -71,19 +71,69 @@ class _RunState:
 
 @dataclasses.dataclass(frozen=True)
 class RunInfo(_RunState):
-    """The entries of ``run.json``, which docs/reference/run-folder.md describes.
+    """The entries of ``run.json``.
 
-    An entry has its default if it is missing, as in the runs of earlier releases. The entries below
-    also have it if they are damaged.
+    An entry has its default if it is missing, as in the runs of earlier releases. Those that are
+    not in ``_RunState`` also have it if they are damaged.
+
+    Attributes:
+        run: The run's id, a random number.
+        started: The Unix time at which the run began.
+        records: The number of ``chats``, ``pairs`` or ``texts``, and how many are ``held_out``.
+        files_sha256: The digest of the data's files.
+        steps: The number of steps that the run is to take.
+        committed: The last step that all ranks have saved.
+        best: The step of the best model, if the run keeps that one.
+        path: The place of the folder when the run was last started or resumed.
+        branch: A random suffix for each time that the run was copied. A copy's branch begins with
+            that of its original.
+        parts: The other local folders that have shards of its checkpoints.
+        borrowed: The folders with the shards of a copy's original, until the copy has been restored
+            from them.
+        diverged: The checkpoints that are not used again, because the run diverged after them.
+        plan: The schemes and exchanges in use, which ``auto`` or ``--plan.max-kl`` may have
+            changed.
+        given: The ``settings`` that the user gave in all commands, the names ``typed`` in the last
+            one, and the ``arrange`` mode. All other settings are defaults, or were chosen by
+            thinwire.
+        home: The arrangement to which the run returns when all its machines are back. Each setting
+            is stored under the last part of its name, beside the ``order`` of the present machines.
+            It is empty if the arrangement was chosen by measuring.
+        layout: Earlier releases stored this instead of ``given`` and ``home``.
+        arrange: The request to measure the machines before the first step.
+        placement: The ``number`` of the present arrangement, the step after which it began
+            (``after_step``), and the ``owners`` of its slots. Each owner has an ``id``, a ``host``
+            and the ``device`` for which the slot was arranged.
+        base: The base model's ``commit``, or its ``digest`` and a ``stamp`` of its files' sizes and
+            times. It also names the first ``file`` of the weights.
+        continues: The id of the run whose adapter or exported model this run began with.
+        folder_id: The id of this folder, on a machine that has joined.
+        attempt: The id of the last start whose settings the ranks have accepted.
+        command: The command that resumes the run.
+        meeting: How the run's machines find each other.
+        export_to: The path of the export, which is relative if it lies inside the run folder. It is
+            null if the run exports nothing, and empty if that is not recorded.
+        machines: The host, device, layers and memory of each of the ``ranks``, and the measured
+            ``latency`` in seconds.
+        bandwidth: The bandwidth of the slowest link in bit/s, if the run has measured its links.
+        interruptions: The ``time`` and ``cause`` of each interruption, and the ``step`` from which
+            the run resumed.
+        chats: Whether the run has trained on chats.
+        system: The system prompt that most training chats share.
+        answers: The answers to the example prompts before training.
+        val_loss_before, base_divergence: The same as in ``summary.json``.
+        capacities: The bytes that each end of a link may cache, for each arrangement.
+        threads: The number of threads, if it was lowered because other programs used the cores.
+        slot: This machine's replica slot in elastic training.
+        result_on: The machine that has the result of elastic training, if this one missed the end.
+        sockets: The bytes that were sent under ``thinwire start``, for each kind of traffic.
+        compensated, scores: The codec for which ``thinwire compensate`` has trained, and its
+            scores.
     """
 
-    #: The place of the folder when the run was last trained; earlier releases have not recorded it.
     path: str = ""
-    #: This tells a copy from its original, whose branch it begins with.
     branch: str = ""
-    #: The folders with the shards of a copy's original, until the copy has been restored from them.
     borrowed: Sequence[str] = ()
-    #: The last start whose settings the ranks have accepted.
     attempt: str = ""
     command: str | None = None
     given: Given | None = None
@@ -91,10 +141,8 @@ class RunInfo(_RunState):
     placement: Placement = Placement()
     folder_id: str = ""
     arrange: Any = None
-    #: Releases up to 3cc7fdf6 have stored this instead of ``given`` and ``home``.
     layout: Mapping[str, Any] | None = None
     plan: Mapping[str, Any] = field(default_factory=dict)
-    #: None means that the run exports nothing, and "" that this is not recorded.
     export_to: str | None = ""
     result_on: str | None = None
     diverged: Sequence[str] = ()

@@ -25,7 +25,7 @@ TOKEN_FILE = "relay-token"
 
 @dataclasses.dataclass(frozen=True)
 class StoredRun:
-    """A run as its folder on this machine has it, which docs/reference/run-folder.md describes.
+    """A run as its folder on this machine has it, which docs/formats/run-folder.md describes.
 
     Each answer is read anew, since the run may be in progress. The folder need not exist.
     ``result.py`` finds the weights in it, and ``RunFolder`` is the view of a rank that trains.

@@ -20,7 +20,21 @@ EXACT_MATCH = "exact match of "  # before the number of prompts
 
 @dataclasses.dataclass(frozen=True)
 class Score:
-    """One score of a run; docs/reference/run-folder.md describes the fields."""
+    """One score of a run.
+
+    Attributes:
+        file, sha256: The name and the digest of the scored data.
+        samples, targets: The number of samples, and of their tokens or labels that count.
+        variant: How the score differs from an ordinary one, for example by a codec or a split.
+        step: The step of the model that was scored.
+        time: The Unix time of the evaluation.
+        value: The loss, or the share of exact matches.
+        base: The same for the base model, if that was scored.
+        digest: A hash of the scored tokens, their loss mask and the images. Only scores with equal
+            digests are ranked against each other.
+        trained: The number of scored records that the run has trained on.
+        shares, base_shares: Further metrics, such as accuracy, of the run and of its base model.
+    """
 
     file: str
     sha256: str

@@ -1,4 +1,4 @@
-"""The messages of generation and their bytes, which docs/reference/wire-format.md describes.
+"""The messages of generation and their bytes, which docs/formats/wire-format.md describes.
 
 The first stage sends each message, and each stage passes it on with its own results. The last stage
 returns each ``Opening``, ``Capacity`` and ``Failure`` to the first, and answers a ``Piece`` with

@@ -95,4 +95,5 @@ class AQSGDConfig:
 def negligible_share(dtype: torch.dtype) -> float:
     """Return the share of a value's energy below which a change is less than the value's rounding
     error."""
+    # A looser rule would let an accurate reference become inaccurate again.
     return (torch.finfo(dtype).eps / 2) ** 2

@@ -5,6 +5,9 @@ that is least if step sizes are inversely proportional to the expected magnitude
 
 Only the sender learns this, and it sends the weights that follow. The arithmetic gives the same
 bits on every machine all the same, so that the bytes of a run do not depend on where it is coded.
+
+A token's weight comes from tables by its id and its role. A linear probe of its activation would
+need another pass over each message, and would save at most 0.05 bits more.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A sequence of tables by several ids, each of which learns the residual of the earlier ones."""
+"""A sequence of tables by several ids, each of which learns the residual of the earlier ones.
+
+If all tables were fitted at the same time, each update would be out of date as soon as another
+table changed. Measured on gradients, such tables were worse than no prediction.
+"""
 
 from __future__ import annotations
 

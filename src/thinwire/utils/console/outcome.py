@@ -49,7 +49,14 @@ def print_result(document: object) -> None:
 
 
 def print_failure(code: int) -> None:
-    """Print the error and the exit code, if the command has failed and still owes a document."""
+    """Print the error and the exit code, if the command has failed and still owes a document.
+
+    Keys:
+        error: The reason why the command has ended.
+        exit_code: The command's exit code.
+        not_finite: It is true if a run on one machine has ended because a value was not finite, and
+            absent otherwise.
+    """
     if not code or _STATE.debtor != os.getpid():
         return
     # A run that has saved and stopped says so in a worker, whose lines are not noted here.

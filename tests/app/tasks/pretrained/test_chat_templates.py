@@ -1,4 +1,4 @@
-"""The kinds of chat templates in docs/reference/chats.md, each in its smallest form."""
+"""The kinds of chat templates in docs/guides/chat-templates.md, each in its smallest form."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ PIECES = [
 ]
 KEYS = ["text", "Größe", "content-type", "first name", "城市", "a.b", "n1"]
 NAMES = ["weather", "get-docs", "files.read_all"]
-#: Texts that end a value or a call in some format, as docs/reference/serve.md lists them.
+#: Texts that end a value or a call in some format, as the docstring of tool_calls.py lists them.
 AMBIGUOUS = re.compile(r"(</parameter>|</arg_value>)+\s*(?=</function>|</tool_call>)")
 
 

@@ -1,6 +1,19 @@
-"""The phases of a run, each with its own data. docs/reference/recovery.md has the transitions.
+"""The phases of a run, each with its own data.
 
-A policy returns the next phase, and only the coordinator enters it.
+A policy returns the next phase, and only the coordinator enters it. It writes each change into the
+run folder's ``coordinator.log``. A run that recovers (``training.py``) has these transitions:
+
+* ``Gathering`` leads to ``Measuring`` if the machines or their devices are new, to ``Paused`` if a
+  machine or a resource is missing, to ``Fetching`` if the run is complete, and else to ``Running``.
+* ``Measuring`` leads to ``Gathering``, or back to the pause that it has interrupted.
+* ``Running`` leads to ``Gathering`` after a failure or a lost machine, to ``Saving`` for a stop or
+  a newcomer, and to ``Fetching`` after the last step.
+* ``Saving`` leads to ``Ended`` after a signal on the starting machine, and else to ``Gathering``.
+* ``Paused`` leads to ``Gathering`` once nothing is missing, to ``Measuring`` in order to continue
+  with fewer machines, and to ``Ended`` at ``pipeline.pause_limit``.
+* ``Fetching`` leads to ``Ended``, or to ``Gathering`` if a machine or disk space is missing.
+
+A failure that the run can't recover from leads to ``Ended``.
 """
 
 from __future__ import annotations

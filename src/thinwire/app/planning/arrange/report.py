@@ -27,7 +27,14 @@ _MUCH_FASTER = 1.15
 def results_to_dict(
     search: Search, candidates: Sequence[Candidate], best: Candidate, changes: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the results of the search as a JSON document; all candidates need ``changes``."""
+    """Return the results of the search as a JSON document; all candidates need ``changes``.
+
+    Keys:
+        steps: The number of steps of the run.
+        best, ways: The chosen arrangement and all simulated ones. Each has its ``kind``,
+            ``machines``, ``memory``, ``settings``, ``step_ms``, ``hours``, its traffic in
+            ``gigabytes``, and the ``cached_share`` of the samples.
+    """
     return {
         "steps": search.work.steps,
         "best": _candidate_to_dict(search, best, changes),

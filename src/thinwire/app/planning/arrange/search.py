@@ -2,6 +2,7 @@
 
 Every layout is balanced and estimated. The most promising ones are simulated, and the best of each
 kind again with other schemes. A limit on the simulated work keeps a search of many machines short.
+From about six machines on, the result can therefore be a few percent slower than the best layout.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ from thinwire.data_parallel.reducer import FEEDBACK
 #: The schemes without a loss worth mentioning. torch's own operations need batches of one shape.
 EXACT = (OFF, ("raw", "raw"), ("bf16", "bf16"))
 _LOCAL_STEPS = 20
-_ALL_ORDERS = 3  # up to this many machines, every order of every subset is tried
+#: Up to this many machines behind the first, every order of every subset is tried. More have too
+#: many orders, so only the fastest, the best connected and the largest machines are tried, also in
+#: the order that always leads to the nearest one, which passes through each office once.
+_ALL_ORDERS = 3
 _DEVICE_CHOICES = 9  # ways to use the devices of the machines that are tried for each order
 _SIMULATED = 8  # candidates for each number of ranks and replicas
 _FEW = 8  # With more devices, balancing takes much of the time, and a few layouts stand out.
@@ -43,7 +47,9 @@ _SIMULATIONS = 80  # Fewer steps are simulated where the effort would not last f
 _MESSAGE_BITS = 1e6  # A message of this size shows how near two machines are.
 _DEPTHS = (3, 4, 6, 8, 12, 16, 32)
 _MIN_SPEEDUP = 1.005  # Another depth or cut has to be so much faster.
-_TOLERANCE = 1.02  # arrangements whose times differ by less count as equally fast
+#: Arrangements whose times differ by less count as equally fast, so that so small a gain does not
+#: outweigh a simpler arrangement or more accurate codecs.
+_TOLERANCE = 1.02
 #: Links and timings vary, so finer codecs have to be as fast with this share of the bandwidth.
 _BAD_DAY = 2 / 3
 

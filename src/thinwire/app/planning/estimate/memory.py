@@ -39,10 +39,12 @@ from thinwire.utils.console.words import Detail, listed
 from thinwire.utils.ram import physical_memory, resident_memory
 from thinwire.utils.units import bytes_text
 
-#: The share of the estimated activations that a refusal counts on; the other parts are exact.
+#: The share of the estimated activations that a refusal counts on; the other parts are exact. They
+#: are estimated for the worst micro-batch, which a run may never meet.
 _CERTAIN_SHARE = 0.7
 #: The allocator of a CPU holds about this share of the activations again, as measured on Linux. It
-#: gives large tensors back at once, so that this does not grow without end.
+#: gives large tensors back at once, so that this does not grow without end. In bfloat16 on texts
+#: of many lengths it is too low: SmolLM2-135M took 2.6 GB after 70 steps, for an estimate of 2.0.
 _CPU_SLACK = 0.95
 _MAX_CPU_SLACK = 2e9
 #: Without expandable segments, gaps that CUDA's allocator can't give back take this share of the

@@ -37,6 +37,8 @@ _LARGE_BYTES = 300e6  # bytes of weights, beyond which a CPU times only the smal
 _SHORT_TOKENS = 16  # A pass of so many tokens shows the seconds that any pass takes.
 #: A trial repeats one shape. Texts of many lengths take so many times as long in bfloat16 on a CPU,
 #: which compiles products for each new shape, and takes more pages from the system.
+#: float32 gets no factor, though its plans tend to be a tenth too low for SmolLM2-135M, and were 17
+#: to 30 % too low for a Llama of 8 million parameters in two stages on two cores.
 _UNEVEN_FACTOR = 1.15
 _UNFIT = BlockTiming((1e3, 1e3), (1e3, 1e3))
 

@@ -1,4 +1,21 @@
-"""Validate the structure of manifests: a digest detects damage, but not who wrote the file."""
+"""Validate the structure of manifests: a digest detects damage, but not who wrote the file.
+
+Keys:
+    format: The version of the manifest's format.
+    run, branch, attempt: The ids that ``run.json`` had when the shard was saved.
+    step, steps, steps_per_epoch: The saved step, and the steps of the run and of an epoch.
+    rank, world_size: The rank that has saved the shard, and the number of ranks.
+    stages, num_stages: The stages of this rank, and the number of all stages.
+    text: The digest of the data.
+    config, plan: The settings as TOML, and the schemes and exchanges in use.
+    threads, versions: The number of threads, and the software versions.
+    weights: The ``names`` of the parameters, and the ``numbers`` of the state that are no tensors.
+    pipeline: The state of the links, with their counters.
+    journal: The run's progress, times and best validation.
+    exchange, slices: The counters of the traffic to other replicas, and of tensor parallelism.
+    lost: The replicas that were lost.
+    files: The ``bytes`` and the ``xxh3`` hash of each other file of the shard.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The form in which tokenized texts are stored, and sent to other machines and ranks.
 
-docs/reference/run-folder.md describes it. Ranks between the first and the last stage may get only
+docs/formats/run-folder.md describes it. Ranks between the first and the last stage may get only
 an outline, without the token ids: they have to compute the same batches and the same sizes of the
 tensors that cross the links, but never look at a token.
 """

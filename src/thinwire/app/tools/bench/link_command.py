@@ -83,6 +83,14 @@ class LinkCommand:
 
         ``measure`` yields the rows of each link, and a description of the link. ``empty``: the rows
         where no link can be shaped. ``conclude`` returns the lines that follow the tables.
+
+        Keys:
+            rows: The result of each plan on each link.
+            links: The measurements of each link, which are taken before its rows.
+            why_null: The reason why no link can be shaped here, so that the rows have no figures,
+                or null.
+            title, workload, machine: Descriptions of the benchmark and of the machine.
+            conclusions: The sentences that follow the tables.
         """
         from thinwire.app.tools.bench import machine
 

@@ -22,7 +22,7 @@ def show(screen: Console, document: dict[str, Any]) -> None:
         screen.print(_table(numel, [row for row in document["rows"] if row["numel"] == numel]))
     screen.print(
         "x copy: the speed-up over a torch copy_ of the uncompressed tensor. Peers: the speed-up "
-        "over other libraries, which docs/reference/bench.md describes.",
+        "over other libraries, which docs/guides/speed.md describes.",
         soft_wrap=True,
     )
 

@@ -54,11 +54,21 @@ def document(
     heap_kept: bool,
     progress: Callable[[str, bool], None],
 ) -> dict[str, Any]:
-    """Run the benchmark; returns ``machine``, ``rows`` and ``peers`` (docs/reference/bench.md).
+    """Run the benchmark, and return its results as JSON values.
 
     ``sizes``: numbers of values, multiples of ``ROW``. ``coders``: None for the default ones.
-    ``heap_kept``: the result of ``keep_heap``. Raises ConfigError if nothing is left to
-    measure, or a size needs too much memory.
+    ``heap_kept``: the result of ``keep_heap``. Raises ConfigError if nothing is left to measure, or
+    a size needs too much memory.
+
+    Keys:
+        machine: A description of the machine and of the method.
+        rows: Each case has its ``op``, ``codec``, ``group``, ``dtype``, ``numel``, ``reference``,
+            ``in_place`` and ``level``, which is the kernels' instruction set or ``eager``. Its
+            results are ``bits_per_value``, ``kept_of_asked`` (for codecs that keep a share),
+            ``ms``, ``ms_quartiles``, ``samples``, ``gb_per_s``, ``copy_ms``, ``copy_ms_quartiles``,
+            ``x_copy`` and ``page_faults``. A comparison with another library also has ``peer``,
+            ``x_peer``, and that library's times with the prefix ``peer_``.
+        peers: A remark on each other library, by its name.
     """
     _check_memory(max(sizes))
     selected = list(codecs.cases(coders, ops))

@@ -60,7 +60,15 @@ def summary(report: Report) -> str:
 
 
 def document(reports: Sequence[Report]) -> dict[str, Any]:
-    """Return all reports as JSON values; see docs/reference/plugins.md."""
+    """Return all reports as JSON values.
+
+    Keys:
+        ok: Whether all requirements hold.
+        torch, python: The versions of torch and Python.
+        checked: Each checked ``spec``, with its ``kind``, ``ok`` and ``requirements``. Each
+            ``requirement`` has what is ``expected``, its ``status``, the smallest input for which
+            it has failed (``given``), what was ``found``, and a ``note``.
+    """
     return {
         "ok": not any(report.failed for report in reports),
         "torch": torch.__version__,

@@ -98,7 +98,23 @@ def _found(digest: Callable[[str, torch.device], str], spec: str, device: torch.
 
 
 def examine(options: argparse.Namespace) -> int:
-    """Run the checks, and return the exit code. Raises ConfigError."""
+    """Run the checks, and return the exit code. Raises ConfigError.
+
+    Keys:
+        ok: Whether all checks have passed.
+        machine, torch: The processor's architecture, and the version of torch.
+        why_no_kernels, why_no_triton: The reasons why the CPU kernels or the Triton kernels were
+            not tested, or null.
+        results: The ``level``, ``kind`` and ``spec`` of each codec or scheme, the hash that was
+            ``found``, the ``expected`` one, and ``ok``.
+        device: With ``--device``, the checks, each with ``name``, ``ok``, ``text`` and ``figures``.
+            The figures of ``link`` are ``codecs``, ``tokens_per_s`` and ``difference``. Those of
+            ``block`` are ``dtype``, ``tokens``, ``tokens_per_s``, ``difference``, ``attention``,
+            ``masked_attention``, and ``peak`` and ``estimate`` in bytes. Those of ``weights`` are
+            ``format``, ``dtype``, ``widener``, ``is_direct`` and ``kernels``. Those of ``qwen3.5``
+            are ``kind`` and ``difference`` for a block, ``tokens``, ``right`` and ``token_s`` for
+            generation, and the kernels ``used`` and ``unused``.
+    """
     if options.device is not None:
         with blame(f"--device {options.device}", ValueError):
             devices.choose(options.device)

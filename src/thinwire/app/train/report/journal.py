@@ -147,6 +147,49 @@ class Journal:
     """Records each step in ``metrics.jsonl``, the status line and the clock.
 
     Every rank has one, since gathering counters is collective; only rank 0 writes and prints.
+
+    Keys:
+        step, epoch: The step and its epoch, both counted from 1.
+        loss: The training loss in nats per token or image. With ``--dpo``, it is the mean over
+            pairs.
+        grad_norm: The norm of the gradient over all stages, before clipping.
+        lr: The learning rate.
+        tokens, images, texts, pairs: The number of the batch's tokens that have a loss, or of its
+            images, a classifier's texts, or preference pairs.
+        *_per_s: The ``tokens`` without padding, ``images``, ``texts`` or ``pairs`` that all
+            replicas process in a second.
+        step_ms: The wall-clock time of the step, with the optimizer and without probes.
+        timers_ms: The times of rank 0 for ``compute`` (with the loss), ``wait``, ``optimizer``, a
+            ``probe``, the ``exchange`` with replicas, and the part of it that was ``hidden`` behind
+            steps. ``encode``, ``decode`` and ``average`` are CPU times.
+        aux_loss: The load-balancing loss of a mixture of experts, without its coefficient.
+        rewards/chosen, rewards/rejected: With ``--dpo``, beta times the answer's gain in
+            log-probability over the reference model. The metrics of DPO are the same as TRL's.
+        rewards/margins, rewards/accuracies: The difference of these rewards, and the share of pairs
+            in which it is positive.
+        logps/chosen, logps/rejected: The log-probability of a whole answer.
+        logits/chosen, logits/rejected: The mean logit of an answer's tokens.
+        entropy, mean_token_accuracy: The mean entropy over the tokens of both answers, and the
+            top-1 accuracy on the chosen one.
+        traffic, links, exchanges: The totals of the first replica so far, as in ``summary.json``.
+            They are written every ``train.log_every`` steps.
+        fidelity: The ``relative_error``, ``cosine`` and ``outlier_ratio`` (largest magnitude over
+            root mean square) of each ``edge`` and ``direction``, and with prediction ``gain_db``.
+            It is written every ``train.measure_every`` steps. The residuals of error feedback and
+            the gradients that ``mask=shared`` omits count as lost.
+        gradients: The share of the values that each exchange sends, after an adaptive method such
+            as ``lgreco`` has made a new choice.
+        round_steps: The steps of each replica in a round that has ended by time.
+        lost_replicas: The replicas that were just lost, under ``--parallel.keep-going``.
+        replicas: The new number of replicas in elastic training. A replica has no lines for the
+            steps that it has missed.
+        val_*_codec: A validation's loss and other metrics with compression on, such as
+            ``val_loss_codec`` and ``val_accuracy_codec``.
+        replicas_apart: The relative distance between the replicas' weights at a validation.
+        skipped: The reason why the step was skipped.
+        checkpoint: The ``bytes`` and ``seconds`` of a checkpoint.
+        probe: The ``kl``, ``tokens`` and ``samples`` of a probe of the links.
+        plan: The new schemes and exchanges, which take effect after this step.
     """
 
     #: The metrics of the step that ``loss`` is of.

@@ -29,11 +29,21 @@ _MIN_SLOWDOWN = 1.5  # the slowdown from which a comparison is worth running
 
 @dataclasses.dataclass(frozen=True)
 class StepCosts:
-    """Milliseconds per step, averaged over the run.
+    """Milliseconds per step, averaged over the run. The parts overlap.
 
-    Compute, link and codec are those of the busiest rank. ``exchange_ms`` is the exchange with
-    other replicas, which the other fields include; ``hidden_ms`` is exchange time that overlaps
-    with steps.
+    Attributes:
+        step_ms: The whole step.
+        compute_ms: The time for which the busiest rank computes.
+        link_ms: The time on the busiest rank's link. It is measured on an emulated link. On a real
+            one, it is what remains of the step without the stages' work and without filling and
+            draining the pipeline. It never exceeds the longest wait of a rank, nor the time of all
+            bytes at the measured bandwidth.
+        latency_ms: The time that latency adds if no stage is skipped. It is calculated from the
+            settings, exactly for one stage a process, and otherwise within 20 %.
+        codec_ms: The CPU time in which the busiest rank turns tensors into bytes and back.
+        wait_ms: The longest time for which a rank waits, also for other stages.
+        exchange_ms: The exchange with other replicas, which the other times include.
+        hidden_ms: The part of the exchange that overlaps with steps.
     """
 
     step_ms: float

@@ -23,7 +23,75 @@ if TYPE_CHECKING:
 
 
 def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[str, Any]:
-    """Return the summary of a finished run (collective)."""
+    """Return the summary of a finished run (collective).
+
+    ``finish_run`` adds the entries on the validation, the examples and the divergences.
+
+    Keys:
+        val_*, test_*: The scores on the validation split and on a test split: ``val_loss``, and for
+            some models ``val_perplexity``, ``val_accuracy`` and ``val_f1``. Compression is off,
+            except for the scores whose names end in ``_codec``.
+        val_loss_before: The validation loss before training.
+        validation: The number of ``passes`` of the last validation, and whether the ``links`` were
+            compressed for ``val_loss``. After a single pass, it equals ``val_loss_codec``.
+        train_loss, train_*: The last finite training loss, and the other metrics of that step.
+        steps, epochs: The steps and epochs that were trained.
+        tokens, images, texts, pairs: The sum of this key over the steps in ``metrics.jsonl``.
+        skipped_steps: The number of steps that were skipped because a value was not finite.
+        best_step, planned_steps: The step of the result and the run's full length, if the run saves
+            its best model.
+        lowest_validation: The ``step`` and the ``samples`` of the best validation, if the last step
+            is the result nevertheless.
+        *_per_s, step_ms_median, train_s: The speed as in ``metrics.jsonl``, the median time of a
+            step, and the time of all steps. Evaluation is not included.
+        ahead: The last number of micro-batches by which the stages ran ahead, if it was set or
+            changed.
+        replica_steps, lost_replicas, replicas_apart: The steps of each replica, the replicas that
+            were lost, and the relative distance between their weights, where replicas differ.
+        saturation: With HALP, the largest share of a rank's values that saturated the grid.
+        traffic: All bytes on the sockets, evaluation included, as ``sent_bytes``, and the
+            ``uncompressed_bytes`` that torch would have sent. ``kinds`` has both for each kind of
+            traffic.
+        bits_per_value: The bits per value ``forward`` and ``backward`` over the whole run, with
+            headers.
+        links, exchanges, tensor: The traffic of each link between stages, from each rank to other
+            replicas, and of tensor parallelism.
+        control: The traffic of step headers, losses and norms, whose ``edge`` is -1.
+        references: The cache at each end of a link.
+        bound: The costs of a step, and the one ``by`` which the run is limited: ``compute``,
+            ``link``, ``latency`` or ``codec``. ``next`` is the setting to try, and ``sentence`` and
+            ``brief`` say the same in words.
+        busy: The share of the step time in which each rank computes.
+        cpu: Each rank's CPU time for a step (``step_ms``), and the part of it that compression
+            takes (``codec_ms``, ``codec_share``).
+        memory: Each rank's ``device``, and its measured ``device_peak`` and ``ram_peak`` in bytes.
+            A pretrained model also has an ``estimate`` of its ``weights``, ``gradients``,
+            ``optimizer``, ``activations`` and ``runtime``, which is the allocator's reserve, and on
+            a CPU the libraries.
+        checkpoints: Their ``count`` and ``bytes``, and the ``seconds`` for which saving has stopped
+            training. The other times exclude these.
+        examples: With ``--train.examples``, each held-out ``prompt`` with the answers ``before``
+            and ``after`` training.
+        explanation: With ``--dpo``, the closing sentence on ``val_rewards/accuracies``.
+        base_divergence: The ``dtype`` of quantized weights, their divergence ``kl`` from the
+            original ones, and the ``tokens`` and training ``samples`` on which it was measured.
+        link_divergence: The divergence that compression has caused: the mean ``kl``, the
+            ``last_kl``, the ``tokens`` and the allowed ``bound``. It also has the
+            ``most_added_bits``, and ``is_short`` if these did not suffice.
+        images: For chats with images, how many the last start has ``encoded``, and in how many
+            ``seconds``.
+        prefix_saving: The estimated share of positions that a shared prefix saves.
+        data: The ``source``, its ``sha256``, the ``validation_digest`` of the validation tokens,
+            what was ``left_out``, and ``notes``. Pretrained models add ``train_tokens`` (for large
+            files, an estimate or those of the drawn part), ``validation_tokens``, ``test_tokens``,
+            ``context``, ``classes``, the number of ``cut`` texts, and the distinct ``images`` with
+            their ``image_tokens``. The built-in GPT adds ``train_bytes`` and ``validation_bytes``.
+            Image classifiers add ``train_images``, ``validation_images``, ``test_images``,
+            ``shape``, ``classes``, ``mean`` and ``std``.
+        parameters, seed, versions, config: The model's number of parameters, the seed, the software
+            versions and all settings.
+        threads: The number of threads, on which the last digits of sums and losses depend.
+    """
     config = run.config
     data = run.data
     unit = run.task.unit

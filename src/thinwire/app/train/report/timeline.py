@@ -30,8 +30,18 @@ def estimate_microbatch_sizes(run: Run) -> Sequence[int]:
 
 
 class StepTimeLog:
-    """Records step times. Every rank has one, but only the one with a ``folder`` writes. ``done``
-    is the number of steps before this start."""
+    """Records step times in ``times.jsonl``.
+
+    Every rank has one, but only the one with a ``folder`` writes. ``done`` is the number of steps
+    before this start.
+
+    Keys:
+        step: The last step that the line covers.
+        ranks: The mean times in milliseconds of each rank of the first pipeline, since the last
+            such line.
+        ahead: The new number of micro-batches by which the stages run ahead.
+        versions, stopped: The software versions at a start, and whether the run was stopped here.
+    """
 
     def __init__(self, run: Run, folder: Path | None, done: int) -> None:
         self._run = run

@@ -27,7 +27,7 @@ _KINDS = {
 
 @dataclass(frozen=True)
 class Traffic:
-    """The counters of a run as plain numbers; see docs/reference/run-folder.md.
+    """The counters of a run as plain numbers, each as ``LinkCounters.report`` returns it.
 
     ``links`` has one for each link, ``control`` those of control messages, and ``exchanges`` each
     rank's traffic to other replicas. ``others`` covers uncompressed edges that torch handles, and

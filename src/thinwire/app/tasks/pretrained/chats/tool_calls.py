@@ -1,6 +1,16 @@
 """Finds the format in which a model calls tools, and parses its calls with transformers' parser.
 
 A format is the model's if a call that its template writes is parsed back equal.
+
+The formats themselves are ambiguous in these cases:
+
+* Qwen3.5, Nemotron and GLM write all values as texts. A text such as ``7`` or ``true`` is decoded,
+  unless its schema allows only a string.
+* A string ends at ``</parameter>`` before ``<parameter=`` or ``</function>``, and with GLM at
+  ``</arg_value>`` before ``<arg_key>`` or ``</tool_call>``.
+* A call of Gemma 4 stays text if a string has the token that quotes strings, or if a key has one of
+  ``,:"[]{}``. A key loses the blanks at its edges.
+* In a string, a special token that is no part of the format is left out, or ends the reply.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A pair's loss depends on a small difference of large sums. Two passes that were compressed
 separately would add independent errors to it. Here both carry the error of the policy's
 activations, which cancels, and the difference is small enough to need few bits.
+
+The cancellation fades as the adapters grow, but by then the margins are large beside the noise. The
+reference is computed in every epoch, since stored log-probabilities would not share that error.
 """
 
 from __future__ import annotations

@@ -53,7 +53,14 @@ _EMPTY = dict.fromkeys(("exchange_ms", "step_ms", "cpu_ms", "bytes_sent", "x_sto
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run ``thinwire bench exchange`` with these arguments and return its exit code."""
+    """Run ``thinwire bench exchange`` with these arguments and return its exit code.
+
+    Keys:
+        rate_mbit, latency_ms, plan: The link, and the exchange.
+        exchange_ms, cpu_ms, bytes_sent: The time, the CPU time and the bytes of one exchange.
+        step_ms: The time of the exchange for each step. Local steps share one exchange.
+        x_stock: The speed-up over the best of torch's own exchanges.
+    """
     command = LinkCommand(
         "exchange", arguments, _OPTIONS, description=_DESCRIPTION, epilog=_EXAMPLES
     )

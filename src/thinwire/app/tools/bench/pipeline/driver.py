@@ -80,7 +80,27 @@ class PipelineBenchmark:
 
 def links(course: PipelineBenchmark, say: Say) -> Iterator[tuple[Rows, dict[str, Any]]]:
     """Run the benchmark; yields for each link its rows, and the measurements behind the
-    predictions."""
+    predictions.
+
+    Keys:
+        rate_mbit, latency_ms, emulated: The link, and whether its latency is emulated.
+        plan, schemes: The row's plan, and the schemes that it stands for.
+        schedule, ahead: The schedule, and the micro-batches by which its stages run ahead.
+        step_ms, step_ms_quartiles, tokens_per_s: The speed of a step in later epochs.
+        predicted_ms: The time that the simulation has predicted for such a step.
+        bytes_forward, bytes_backward: The bytes of such a step in each direction.
+        x_stock: The speed-up over the best of torch's pipelines.
+        x_pipelining, x_compression: The speed-up of the row's schedule in bfloat16 over FSDP2, and
+            the further speed-up from its compression.
+        slowdown: The factor by which stages and links were slowed for the measurement.
+        epochs: The figures of the first, the second and later epochs. Beside a row's times and
+            bytes, each has ``sequences_per_s``, ``bits_forward``, ``bits_backward``,
+            ``bytes_tied_rows``, ``bytes_tied_gradients``, ``bytes_replicas``,
+            ``bytes_busiest_host`` (with TCP's headers) and ``cpu_share``. ``coding_ms`` is the time
+            for which the busiest stage has encoded and decoded.
+        runs: For each number of ``epochs``, the ``sequences_per_s`` of a whole run, and its
+            speed-ups ``x_float32_gpipe``, ``x_float32_best``, ``x_bf16`` and ``x_paper``.
+    """
     from thinwire.app.tools.bench.pipeline import activations
 
     work = course.workload

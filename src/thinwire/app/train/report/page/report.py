@@ -118,6 +118,15 @@ def _write_page(content: dict[str, Any], out: Path) -> None:
 
 
 def run(arguments: Sequence[str]) -> int:
+    """Run ``thinwire report`` with these arguments, and return its exit code.
+
+    Keys:
+        page: The path of the HTML page.
+        verdict: The sentence that compares the runs.
+        runs: The ``name``, ``started``, ``state``, ``step``, ``continues``, ``records``,
+            ``options``, ``differences``, ``val_loss`` and ``scores`` of each run. Its own
+            ``verdict`` is empty unless the sentence is about this run.
+    """
     parser = Parser(
         "thinwire report",
         "Write an HTML report of one run, or of several together.",
