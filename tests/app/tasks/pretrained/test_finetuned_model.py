@@ -77,6 +77,13 @@ def test_a_run_on_completions_asks_bare_questions_and_says_so(tmp_path):
     assert any("no chat template is used" in note for note in data.notes)
 
 
+def test_a_loss_on_completions_is_said_to_learn_chats_whole(tmp_path):
+    prepare(tmp_path)
+    write_columns(tmp_path)
+    assert "loss on all tokens" in chosen(tmp_path, data_loss="completion")[1]
+    assert "loss on the answers only" in chosen(tmp_path, "trl.jsonl", data_loss="completion")[1]
+
+
 def test_a_model_without_a_template_is_said_to_use_none(tmp_path):
     prepare(tmp_path)
     write_columns(tmp_path)

@@ -263,6 +263,11 @@ def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:
     chats = counted(len(records) - num_texts, "chat")
     plain = f"{counted(num_texts, 'text')} without a chat template"
     scope = "all tokens" if loss == "all" or num_texts == len(records) else "the answers only"
+    if loss == "completion":
+        sampled = _sample(records, ~records.mark_texts())
+        # As in TRL, a chat that has no separate completion is learned whole.
+        if not all(chat.exchange for chat in sampled):
+            scope = "all tokens but the prompts of completions"
     if 0 < num_texts < len(records):
         return f"{plain}, split into pieces, and {chats} with the loss on {scope}"
     return f"{plain if num_texts else chats}, with the loss on {scope}"

@@ -109,7 +109,9 @@ def _describe_model(run: Run) -> str:
 def _describe_data(run: Run) -> str:
     training = counted(run.samples.training.epoch_size, run.task.sample_noun)
     text = f"{training} to train, {len(run.samples.validation):,} to validate"
-    if run.config.data.loss != "all":
+    if run.config.data.loss == "completion" and not run.config.train.dpo:
+        text += ", loss on completions or whole chats"
+    elif run.config.data.loss != "all":
         text += ", loss on the answers"
     elif run.config.model.path and run.config.data.pack and run.task.has_perplexity:
         text += ", packed, loss on all tokens"
