@@ -47,7 +47,7 @@ def tabulate_steps_beside_trl() -> Table:
                 _format_range(planned, ".2f") if planned else "",
             ]
         )
-    header = ["", "Tokens a second", "Speed-up in a round", "Predicted over real rate"]
+    header = ["", "Tokens per second", "Speed-up in a round", "Predicted over real rate"]
     return Table(header, rows, [sources.REAL_MODEL])
 
 
@@ -66,7 +66,7 @@ def tabulate_random_models() -> Table:
             for name in ("one", "two-arranged", "two-bf16")
         ]
         rows.append([label, f"{rates['TRL']:.0f}", *ratios])
-    header = ["", "TRL's tokens a second", "Speed-up on one host", "On two", "On two, sending bf16"]
+    header = ["", "TRL's tokens per second", "Speed-up on one host", "On two", "On two, sending bf16"]
     return Table(header, rows, [sources.RANDOM_MODELS, sources.SHARED_PROMPT])
 
 
@@ -74,5 +74,5 @@ def tabulate_dpo_speed() -> Table:
     turns = sources.DPO_SPEED.read_rows()
     keys = ("trl", "thinwire", "ratio")
     row = [_format_range([turn[key] for turn in turns], ".1f") for key in keys]
-    header = ["TRL's pairs a second", "thinwire's", "Speed-up in a round"]
+    header = ["TRL's pairs per second", "thinwire's", "Speed-up in a round"]
     return Table(header, [row], [sources.DPO_SPEED])

@@ -30,7 +30,9 @@ def tabulate_topk_on_text() -> Table:
         shares = [find_row(runs, plan=method.format(share)) for share in ("30 %", "10 %")]
         losses = [get_study_loss(run, codec) for run in shares for codec in ("off", "as-trained")]
         rows.append([method.replace(" {}", ""), *(f"{loss - float32:+.2f}" for loss in losses)])
-    header = ["Loss above float32", "Top 30 %", "Over the links", "Top 10 %", "Over the links"]
+    header = ["Loss above float32"]
+    for share in ("30 %", "10 %"):
+        header += [f"Top {share}, validated without compression", f"Top {share}, over the links"]
     return Table(header, rows, [sources.RUDAKOV_STUDY])
 
 
@@ -107,7 +109,7 @@ def tabulate_time_to_loss() -> Table:
                     f"{run['sent_bytes'] / 1e6:.1f}",
                 ]
             )
-    header = ["", "Target loss", "Seconds to it", "Last loss", "MB a replica"]
+    header = ["", "Target loss", "Seconds to it", "Last loss", "MB per replica"]
     return Table(header, rows, [sources.TIME_TO_LOSS])
 
 
@@ -137,7 +139,7 @@ def tabulate_gossip() -> Table:
         seeds = select_rows(runs, method=method)
         accuracy = format_mean([run["accuracy"] for run in seeds], ".2f")
         rows.append([label, accuracy, f"{seeds[0]['payload_bytes'] / 1e6:.0f}"])
-    return Table(["", "Accuracy in %", "MB a replica"], rows, [sources.GOSSIP])
+    return Table(["", "Accuracy in %", "MB per replica"], rows, [sources.GOSSIP])
 
 
 def tabulate_recommender() -> Table:

@@ -114,7 +114,7 @@ def tabulate_clock_with_replicas() -> Table:
         ]
         for label, run in runs.items()
     ]
-    header = ["", "Seconds a step", "Time to float32's loss", "Speed-up", "Over float32"]
+    header = ["", "Seconds per step", "Time to float32's loss", "Speed-up", "Over float32"]
     return Table([*header, "Last loss"], rows, [sources.CLOCK_REPLICAS])
 
 
@@ -132,7 +132,7 @@ def tabulate_paper_setting() -> Table:
     runs = sources.PAPER_SETTING.read_rows()
     rows = []
     for rate in sorted({run["rate_mbit"] for run in runs}):
-        # Each plan has its sequences a second in three epochs and in ten, in its best schedule.
+        # Each plan has its sequences per second in three epochs and in ten, in its best schedule.
         speeds = {
             plan: max(
                 [whole["sequences_per_s"] for whole in run["runs"]]
@@ -144,7 +144,7 @@ def tabulate_paper_setting() -> Table:
         float32 = speeds.pop("fp32")[0]
         ratios = [", ".join(f"{x / bf16:.2f}" for x in pair) for pair in speeds.values()]
         rows.append([f"{rate:,.0f}", f"{bf16:.2f}", f"{float32 / bf16:.2f}", *ratios])
-    header = ["Mbit/s", "bf16's sequences a second", "float32"]
+    header = ["Mbit/s", "bf16's sequences per second", "float32"]
     header += ["The paper's AQ-SGD, in 3 and 10 epochs", f"{WEIGHTED}, in 3 and 10 epochs"]
     return Table(header, rows, [sources.PAPER_SETTING])
 
@@ -164,7 +164,7 @@ def tabulate_bandwidths() -> Table:
             ours_ms = find_row(on_link, plan="int4 / int4", schedule="Ahead1F1B")["step_ms"]
             times = [f"{torch_ms:,.0f}", f"{ours_ms:.0f}", f"{torch_ms / ours_ms:.2f}"]
             rows.append([f"{rate:,.0f}{remark}", *times])
-    header = ["Mbit/s", "ms a step with torch in bf16", "With `int4`", "Speed-up"]
+    header = ["Mbit/s", "ms per step with torch in bf16", "With `int4`", "Speed-up"]
     return Table(header, rows, [*remarks])
 
 
@@ -218,5 +218,5 @@ def tabulate_own_pipeline_speed() -> Table:
         torch_s = find_row(scheduled, how="torch in bf16")["step_s"]
         ours_s = find_row(scheduled, how="compress_pipeline", codecs="default")["step_s"]
         rows.append([f"`{schedule}`", f"{torch_s:.2f}", f"{ours_s:.2f}", f"{best_s / ours_s:.1f}"])
-    header = ["Schedule", "Seconds a step with torch in bf16", "With `compress_pipeline`"]
+    header = ["Schedule", "Seconds per step with torch in bf16", "With `compress_pipeline`"]
     return Table([*header, "Speed-up over bf16's best"], rows, [sources.OWN_SPEED])

@@ -39,7 +39,7 @@ def tabulate_exchange() -> Table:
         ]
         for run in runs
     ]
-    return Table(["", "MB", "ms an exchange", "Speed-up"], rows, [sources.EXCHANGE])
+    return Table(["", "MB", "ms per exchange", "Speed-up"], rows, [sources.EXCHANGE])
 
 
 def tabulate_replicated_pipeline() -> Table:

@@ -29,7 +29,8 @@ def tabulate_card_token() -> Table:
         ]
         for run in sources.CARD_TOKEN.read_rows()
     ]
-    header = ["A token of", "Launches", "With PEFT", "CPU's ms", "With PEFT", "GPU's ms, estimated"]
+    header = ["A token of", "Kernel launches", "Launches with PEFT", "CPU's ms"]
+    header += ["CPU's ms with PEFT", "GPU's ms, estimated"]
     return Table(header, rows, [sources.CARD_TOKEN])
 
 
@@ -70,7 +71,7 @@ def tabulate_machines() -> Table:
         for run in sources.SIZES.read_rows()
     ]
     header = ["Machines", "Replicas", "Seconds to step 1", "Connections of the first machine"]
-    return Table([*header, "Its kB a step"], rows, [sources.SIZES])
+    return Table([*header, "Its kB per step"], rows, [sources.SIZES])
 
 
 def tabulate_forecasts() -> Table:
@@ -78,7 +79,7 @@ def tabulate_forecasts() -> Table:
         [run["case"].capitalize(), f"{run['announced_s']:.2f}", f"{run['real_s']:.2f}"]
         for run in sources.FORECASTS.read_rows()
     ]
-    return Table(["", "Announced seconds a step", "Real seconds"], rows, [sources.FORECASTS])
+    return Table(["", "Announced seconds per step", "Real seconds"], rows, [sources.FORECASTS])
 
 
 def tabulate_plans() -> Table:
@@ -91,5 +92,5 @@ def tabulate_plans() -> Table:
         ]
         for run in sources.PLANS.read_rows()
     ]
-    header = ["Cards", "Replicas", "Estimated seconds a step", "Share that waits for bytes"]
+    header = ["Cards", "Replicas", "Estimated seconds per step", "Share that waits for bytes"]
     return Table(header, rows, [sources.PLANS])

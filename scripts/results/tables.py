@@ -67,13 +67,13 @@ def format_increase(
 
 
 def format_bits(runs: Sequence[Row], key: str = "bits") -> str:
-    """Format the mean bits a value of some runs, as forward + backward."""
+    """Format the mean bits per value of some runs, as forward + backward."""
     means = (statistics.mean(run[key][way] for run in runs) for way in ("forward", "backward"))
     return " + ".join(f"{mean:.1f}" for mean in means)
 
 
 def format_study_bits(runs: Sequence[Row]) -> str:
-    """Format the mean bits a value of a study's runs, whose links all carry as many values."""
+    """Format the mean bits per value of a study's runs, whose links all carry as many values."""
     links = [link for run in runs for link in run["links"]]
     means = (
         statistics.mean(link["bits_per_value"] for link in select_rows(links, direction=way))
