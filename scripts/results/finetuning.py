@@ -66,7 +66,13 @@ def tabulate_random_models() -> Table:
             for name in ("one", "two-arranged", "two-bf16")
         ]
         rows.append([label, f"{rates['TRL']:.0f}", *ratios])
-    header = ["", "TRL's tokens per second", "Speed-up on one host", "On two", "On two, sending bf16"]
+    header = [
+        "",
+        "TRL's tokens per second",
+        "Speed-up on one host",
+        "On two",
+        "On two, sending bf16",
+    ]
     return Table(header, rows, [sources.RANDOM_MODELS, sources.SHARED_PROMPT])
 
 

@@ -1,7 +1,6 @@
 """Settings resolve alike under every launcher, however they are spelled."""
 
 import dataclasses
-import itertools
 import re
 import shlex
 
@@ -116,18 +115,20 @@ def table():
     rows = [["", *names[1:]], ["---"] * len(names)]
     for place, name in enumerate(names[:-1]):
         rows.append([name, *[""] * place, *(verdict(name, other) for other in names[place + 1 :])])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def list_reasons():
     reasons = enumerate(dict.fromkeys(combinations.REFUSED.values()), 1)
-    lines = (f"| {' | '.join(row)} |" for row in rows)
-    return "\n".join(
-        itertools.chain(lines, [""], (f"{n}. {text[0].upper()}{text[1:]}." for n, text in reasons))
-    )
+    return "\n".join(f"{n}. {text[0].upper()}{text[1:]}." for n, text in reasons)
 
 
 def test_the_manual_says_which_features_combine():
     page = ROOT.joinpath("docs/reference/combinations.md").read_text()
-    assert table() in page, "print the table with: python -m tests.app.planning.test_resolving"
+    for text in (table(), list_reasons()):
+        assert text in page, "print it with: python -m tests.app.planning.test_resolving"
     assert len(re.findall(r"\| (?:yes|no)", page)) == 36
 
 
 if __name__ == "__main__":
-    print(table())
+    print(table(), list_reasons(), sep="\n\n")

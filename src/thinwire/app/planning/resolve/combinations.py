@@ -8,8 +8,11 @@ from thinwire.app.planning.resolve.traffic import is_per_tensor_codec
 _OWN_AVERAGING = (
     "an optimizer such as 1-bit Adam averages over all replicas by itself, in every step"
 )
-_SAME_CALLS = "the ranks of a tensor-parallel stage must make the same calls, and stay equal"
-_ALL_SIZES = "the steps and the validation are planned for the data of all machines"
+_SAME_CALLS = (
+    "the ranks of a tensor-parallel stage must call their collectives in the same order, and keep "
+    "their shared weights equal"
+)
+_ALL_SIZES = "the steps and the validation are planned for the data of all machines together"
 REFUSED = {
     ("optimizer", "local steps"): _OWN_AVERAGING,
     ("optimizer", "gradients"): _OWN_AVERAGING,
@@ -18,18 +21,22 @@ REFUSED = {
     ("local steps", "liec"): "LIEC compensates its errors in the very next step",
     ("tensor", "compile"): _SAME_CALLS,
     ("tensor", "sparse gradients"): _SAME_CALLS,
-    ("elastic", "auto gradients"): "the exchange is chosen before other replicas are there",
-    ("elastic", "shared machine"): "replicas leave and join with their machines",
+    ("elastic", "auto gradients"): (
+        "the exchange is chosen by measuring at the start, when some replicas have not yet joined"
+    ),
+    ("elastic", "shared machine"): "each replica leaves and joins with a machine of its own",
     ("auto", "in one process"): "an automatic plan measures links between processes",
-    ("tensor", "in one process"): "tensor-parallel shards are processes",
+    ("tensor", "in one process"): "each tensor-parallel shard needs a process of its own",
     ("compare", "export"): "a comparison trains three models, and exports none",
     ("own data", "elastic"): _ALL_SIZES,
     ("own data", "keep-going"): _ALL_SIZES,
     ("own data", "timed rounds"): _ALL_SIZES,
-    ("own data", "split replica"): "the stages of a replica need the same samples",
-    ("dpo", "neftune"): "its noise would drown the small difference from the reference",
-    ("dpo", "compile"): "a stage swaps its weights for the reference's in each pass",
-    ("dpo", "packing"): "each pair is a sample of its own",
+    ("own data", "split replica"): "all stages of a replica must read the same samples",
+    ("dpo", "neftune"): "NEFTune's noise would hide the small difference from the reference model",
+    ("dpo", "compile"): (
+        "a stage runs the reference model by swapping its weights, which a compiled stage cannot do"
+    ),
+    ("dpo", "packing"): "a chosen and a rejected answer together form a sample of their own",
 }
 
 
