@@ -190,7 +190,9 @@ def test_other_text_models_learn_within_budgets_and_resume_to_the_bit(kind, tmp_
     assert one_process.train(tmp_path / "raw", [*words, *one_process.RAW]).how == "complete"
     assert one_process.train(tmp_path / "whole", words).how == "complete"
     plan = one_process.summary_of(tmp_path / "whole")["config"]["plan"]
-    assert abbreviate_budget_spec(plan["forward"]).endswith("(weighted AQ-SGD)")
+    # The errors of an encoder-decoder are not weighted.
+    method = "(AQ-SGD)" if kind == "seq2seq" else "(weighted AQ-SGD)"
+    assert abbreviate_budget_spec(plan["forward"]).endswith(method)
     assert plan["backward"] == "tokenwise:3.5"
     assert losses(tmp_path / "whole") == pytest.approx(losses(tmp_path / "raw"), abs=0.02)
     assert one_process.train(tmp_path / "parts", words, stop_at=3).how == "stopped"
