@@ -59,7 +59,8 @@ def test_without_the_hub_the_built_in_model_is_trained_with_aq_sgd(tmp_path):
     ).stdout
     assert shown.startswith("The demo can't fetch its model")
     assert "(AQ-SGD), gradients in 4 bits" in shown
-    bf16, ours = (float(re.search(rf"^{x} +(\S+) kB", shown, re.M)[1]) for x in ("bf16", "AQ-SGD"))
+    bf16 = 1000 * float(re.search(r"^bf16 +(\S+) MB", shown, re.M)[1])
+    ours = float(re.search(r"^AQ-SGD +(\S+) kB", shown, re.M)[1])
     assert bf16 > 2.5 * ours  # These codecs have at most 8 and 4 bits, with their scales.
     first, second = map(float, re.search(r"after the first: (\S+) kB, (\S+) kB\n$", shown).groups())
     assert second < 0.7 * first  # The changes have 2 bits instead of 8.

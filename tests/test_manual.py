@@ -320,7 +320,7 @@ def test_the_first_commands_run(tmp_path: Path) -> None:
     (tmp_path / "texts").mkdir()
     (tmp_path / "texts" / "one.txt").write_text("The import statement binds a name. " * 80)
     start = (ROOT / "docs/guides/train.md").read_text(encoding="utf-8")
-    (own,) = re.findall(r"On your own text:\n\n```\n(.*?)```", start, re.S)
+    (own,) = re.findall(r"the folder is `texts/`:\n\n```\n(.*?)```", start, re.S)
     for command in own.splitlines():
         words = shlex.split(command, comments=True)[1:]
         assert done(*words, cwd=tmp_path, timeout=250).stdout, command

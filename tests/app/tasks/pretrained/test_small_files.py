@@ -26,14 +26,15 @@ NAMES += [f"one-of-many-files-{number}.jsonl" for number in range(12)]
 SPY = """
 import torch
 import thinwire as tw
-from thinwire.app.train import evaluation, examples, trainer  # The first validation is not counted.
+from thinwire.app.train import examples  # It keeps its function, so its validation is not counted.
+from thinwire.app.train import evaluation, final_validation, trainer
 
 def counting(*arguments, evaluate=evaluation.evaluate, **options):
     with open("validations", "a") as file:
         file.write("x")
     return evaluate(*arguments, **options)
 
-evaluation.evaluate = trainer.evaluate = counting
+evaluation.evaluate = trainer.evaluate = final_validation.evaluate = counting
 
 tw.register_optimizer("spy")(torch.optim.SGD)  # A plugin has to register something.
 """
