@@ -251,8 +251,7 @@ def test_the_engine_and_the_reports_know_nothing_of_preferences():
     folders = [package / name for name in ("pipeline", "app/launch", "app/train/report")]
     assert all(folder.is_dir() for folder in folders)
     files = [file for folder in folders for file in folder.rglob("*.py")]
-    assert not [
-        x
-        for x in files
-        if re.search(r"\bdpo\b|\bpreference|rewards/", x.read_text(), re.IGNORECASE)
-    ]
+    for file in files:
+        # The lists of JSON keys, from which the manual is generated, describe those of DPO too.
+        text = re.sub(r'^    Keys:\n.*?"""', "", file.read_text(), flags=re.M | re.S)
+        assert not re.search(r"\bdpo\b|\bpreference|rewards/", text, re.IGNORECASE), file

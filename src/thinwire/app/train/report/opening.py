@@ -109,7 +109,7 @@ def _describe_model(run: Run) -> str:
 def _describe_data(run: Run) -> str:
     training = counted(run.samples.training.epoch_size, run.task.sample_noun)
     text = f"{training} to train, {len(run.samples.validation):,} to validate"
-    if run.config.data.loss == "completion" and not run.config.train.dpo:
+    if run.config.data.loss == "completion" and run.task.has_perplexity:
         text += ", loss on completions or whole chats"
     elif run.config.data.loss != "all":
         text += ", loss on the answers"
