@@ -592,6 +592,8 @@ def _list_notes(scorer: _Scorer, config: Config, data: Data) -> list[str]:
         plan = forward_text(build_eval_plan(config.plan, codec))
         if codec not in (OFF, plan):
             lines.append(f"codec {codec} sends activations as {plan}")
+    if config.num_stages == 1 and request.names_codecs and {*request.codecs} != {OFF}:
+        lines.append("note: the run has a single stage and so no link; --codec has no effect")
     if request.shows_codecs:
         lines += [f"note: {line}" for line in codec_off_warnings(config.plan, request)]
     return [*lines, *scorer.notes, *_describe_inputs(config, data, request)]
