@@ -47,7 +47,7 @@ def tabulate_steps_beside_trl() -> Table:
                 _format_range(planned, ".2f") if planned else "",
             ]
         )
-    header = ["", "Tokens per second", "Speed-up in a round", "Predicted over real rate"]
+    header = ["", "Tokens per second", "Speed-up", "Predicted rate / real rate"]
     return Table(header, rows, [sources.REAL_MODEL])
 
 
@@ -80,5 +80,5 @@ def tabulate_dpo_speed() -> Table:
     turns = sources.DPO_SPEED.read_rows()
     keys = ("trl", "thinwire", "ratio")
     row = [_format_range([turn[key] for turn in turns], ".1f") for key in keys]
-    header = ["TRL's pairs per second", "thinwire's", "Speed-up in a round"]
+    header = ["TRL's pairs per second", "thinwire's", "Speed-up"]
     return Table(header, [row], [sources.DPO_SPEED])

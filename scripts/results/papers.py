@@ -128,7 +128,7 @@ def tabulate_gossip() -> Table:
     runs = sources.GOSSIP.read_rows()
     labels = {
         "raw": "All-reduce in float32",
-        "signs in one direction": "Signs in one direction, with error feedback",
+        "signs in one direction": "Signs to the server, with error feedback",
         "liec(sign,every=32)": "`liec(sign,every=32)`",
         "choco(sign,gamma=0.8)": "Tuned CHOCO on a ring, `choco(sign,gamma=0.8)`",
         "powergossip:ring": "`powergossip:ring`",

@@ -54,7 +54,7 @@ def _find_times_to_loss(runs: Mapping[str, Row]) -> dict[str, float]:
 def tabulate_headline() -> Table:
     """Return the README's excerpt of the next table."""
     clock = tabulate_clock()
-    header = ["", "Whole command", "Speed-up", "Last loss"]
+    header = ["", "Whole command", "Speed-up over bf16", "Last loss"]
     rows = [
         [label, *(clock.get_cell(label, column) for column in header[1:])]
         for label in (_BF16, _FLOAT32, PAPER, WEIGHTED)
@@ -77,7 +77,8 @@ def tabulate_clock() -> Table:
         ]
         for label, run in runs.items()
     ]
-    header = ["", "Bits", "Whole command", "Speed-up", "Over float32 in the GPipe order"]
+    header = ["", "Bits", "Whole command", "Speed-up over bf16"]
+    header += ["Speed-up over float32 in the GPipe order"]
     return Table([*header, "Last loss", "Time to float32's loss"], rows, [sources.CLOCK])
 
 
@@ -144,8 +145,8 @@ def tabulate_paper_setting() -> Table:
         float32 = speeds.pop("fp32")[0]
         ratios = [", ".join(f"{x / bf16:.2f}" for x in pair) for pair in speeds.values()]
         rows.append([f"{rate:,.0f}", f"{bf16:.2f}", f"{float32 / bf16:.2f}", *ratios])
-    header = ["Mbit/s", "bf16's sequences per second", "float32"]
-    header += ["The paper's AQ-SGD, in 3 and 10 epochs", f"{WEIGHTED}, in 3 and 10 epochs"]
+    header = ["Mbit/s", "bf16's sequences per second", "Speed-up of float32"]
+    header += ["Speed-up of the paper's AQ-SGD", "Speed-up of weighted AQ-SGD"]
     return Table(header, rows, [sources.PAPER_SETTING])
 
 
