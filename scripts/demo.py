@@ -128,6 +128,9 @@ def format_comparison(ours: Mapping[str, Any], rivals: Mapping[str, Mapping[str,
 
 
 def main(arguments: Sequence[str]) -> None:
+    if {"-h", "--help"} & {*arguments}:
+        print(__doc__)
+        return
     with show_torch_loading():
         processes.preload_modules(preparing.ALL_MODULES)
     failure = processes.run_in_fork(fetch_model)  # Downloads leave threads behind.

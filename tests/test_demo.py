@@ -45,6 +45,11 @@ def test_each_epoch_has_the_bytes_of_its_own_steps():
     assert demo.format_epochs(records).endswith(": 60 kB, 40 kB")
 
 
+def test_help_starts_no_run(capsys):
+    demo.main(["--help"])
+    assert "make demo ARGS=" in capsys.readouterr().out
+
+
 @pytest.mark.long
 def test_without_the_hub_the_built_in_model_is_trained_with_aq_sgd(tmp_path):
     variables = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
