@@ -22,6 +22,14 @@ def test_the_tables_are_those_of_the_stored_results(page):
     assert read(page) == pages.fill_tables(page), "run make docs"
 
 
+@pytest.mark.parametrize(("name", "end"), [("headline", ""), ("misspelled", "<!-- end -->")])
+def test_a_damaged_place_is_refused_instead_of_losing_text(name, end, tmp_path):
+    page = tmp_path / "page.md"
+    page.write_text(f"<!-- {name} -->\n{end}\nWritten text.\n<!-- clock -->\n<!-- end -->\n")
+    with pytest.raises(ValueError, match=f"page.md: <!-- {name} -->"):
+        pages.fill_tables(page)
+
+
 def test_each_table_stands_once():
     places = [name for page in pages.PAGES for name in pages.PLACE.findall(read(page))]
     assert sorted(places) == sorted(pages.TABLES)
@@ -44,7 +52,8 @@ def test_the_figures_in_the_sentences_of_the_readme_are_the_stored_ones():
         f"{max(run['machines'] for run in sources.SIZES.read_rows())} machines",
     ]
     prose = pages.PLACE.sub("", read(pages.README))
-    assert [phrase for phrase in phrases if phrase not in prose] == []
+    for phrase in phrases:
+        assert re.search(rf"(?<![\d.]){re.escape(phrase)}", prose), phrase
     # A new ratio needs a phrase above.
     assert len(re.findall(r"\d ?(?:times|x|×|%) (?!RTX)", prose)) == 1
 
@@ -73,7 +82,7 @@ def test_a_difference_is_paired_by_seed_and_has_its_standard_error():
     assert tables.format_increase(runs[:1], baselines, lambda run: -run["loss"], 1) == "−0.3 (1)"
 
 
-def test_the_commit_of_each_result_has_all_its_rows():
+def test_the_commit_of_each_result_has_exactly_its_rows():
     def ask_git(*words):
         command = ["git", *words]
         return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
@@ -83,4 +92,4 @@ def test_the_commit_of_each_result_has_all_its_rows():
     for source in SOURCES:
         committed = source.parse(ask_git("show", f"{source.commit}:benchmarks/{source.file}"))
         rows = committed["rows"] if isinstance(committed, dict) else committed
-        assert all(row in rows for row in source.read_rows()), source.file
+        assert source.read_rows() == list(rows), source.file

@@ -26,6 +26,9 @@ def fill_tables(page: Path) -> str:
     """Return the text of a page with the tables that the stored results give."""
 
     def fill(place: re.Match[str]) -> str:
+        # Without its own end, a place reaches to the next table's, and has written text in it.
+        if place[1] not in TABLES or place[0].count("<!--") > 2:
+            raise ValueError(f"{page}: <!-- {place[1]} --> names no table, or has no <!-- end -->")
         table = TABLES[place[1]]()
         return f"<!-- {place[1]} -->\n\n{table.format_markdown()}\n\n<!-- end -->"
 

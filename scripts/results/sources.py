@@ -26,7 +26,7 @@ class Source:
     Attributes:
         file: Its path below ``benchmarks/``.
         command: The command that measures it. One that begins with ``benchmarks`` is a module.
-        commit: The commit that stored its last measurement.
+        commit: A commit that has the file with exactly these rows.
         hardware: What it ran on, if the file does not record that.
         part: The key under which its rows stand, if it has the results of several commands.
     """
@@ -160,7 +160,7 @@ REPLICAS_STUDY = _name_study("replicas", "19a82e20", _EPYC)
 LOCAL_STEPS = Source(
     "results/rare_exchanges.json",
     "benchmarks.data_parallel.rare_exchanges time --json NEW",
-    "c9f8b5d2",
+    "61ab7f74",
 )
 SPARSELOCO = dataclasses.replace(
     LOCAL_STEPS, command="benchmarks.data_parallel.rare_exchanges loss few-rounds --json NEW"
