@@ -57,6 +57,9 @@ def run(arguments: Sequence[str]) -> int:
             config = by_name.build(StoredRun(folder).read_values() | _parse(rest)[1])
             is_finetune = StoredRun(folder).command == "finetune"
             return preview_data(config, [] if is_finetune else None)
+        # As in finetune, --data.mix may stand for DATA. A model's own files are no data.
+        if run_exports.is_loadable(named) and _parse(rest)[1].get("data.mix"):
+            return preview_data(*_parse_several_operands(arguments))
     return preview_data(parse_data_args(arguments))
 
 

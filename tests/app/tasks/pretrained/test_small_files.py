@@ -104,6 +104,16 @@ def test_several_files_are_previewed_without_a_model(tmp_path, capsys):
     assert [sample["messages"][0]["content"] for sample in samples] == ["a", "b"]
 
 
+def test_a_model_with_only_a_mix_is_not_previewed_as_data(home, capsys):
+    prepare(home)
+    assert main(["data", "base", "--data.mix=chats.jsonl:2", "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert main(["data", "--model.path=base", "--data.mix=chats.jsonl:2", "--json"]) == 0
+    named = json.loads(capsys.readouterr().out)
+    assert [part["rows"] for part in shown["mix"]] == [part["rows"] for part in named["mix"]]
+    assert len(shown["mix"]) == 1
+
+
 def test_the_images_of_a_pretrained_classifier_are_previewed(tmp_path, capsys):
     transformers.ViTConfig().save_pretrained(tmp_path / "vit")
     for name in "cat", "dog":
