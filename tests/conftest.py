@@ -51,6 +51,7 @@ settings.load_profile("shared cores")
 
 #: These take times by the clock, or look for what is left on the machine.
 ALONE = (
+    "tests/app/train/test_cuts.py::test_the_named_line",
     "tests/app/tools/bench/test_pipeline.py::test_rows_have",
     "tests/app/jobs/test_doctor.py::test_an_emulated_link",
     "tests/app/launch/networks.py::test_the_arrangement_measures",
