@@ -10,7 +10,6 @@ import json
 import os
 import re
 import secrets
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from thinwire.app.config.address import parse
 from thinwire.app.launch.pairing import options
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.tickets import derive
+from thinwire.utils.config_folder import find_config_folder
 from thinwire.utils.console import wrapping
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.disk import write_atomically
@@ -79,10 +79,7 @@ class Pair:
 
 def get_folder() -> Path:
     """Return the folder of this user's pairs."""
-    settings = os.environ.get("XDG_CONFIG_HOME")
-    if not settings and sys.platform == "win32":
-        settings = os.environ.get("LOCALAPPDATA")
-    return Path(settings or Path("~/.config"), "thinwire", "pairs").expanduser().absolute()
+    return find_config_folder() / "pairs"
 
 
 def clean_name(text: object) -> str:
