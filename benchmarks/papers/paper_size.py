@@ -45,7 +45,7 @@ MBIT = 20
 FINETUNE = "--nodes 2 --model.dtype int6 --pipeline.cuts 12 --train.lr 1e-3 --train.epochs 2"
 PLANS = {"default": "", "raw": "--forward raw --backward raw"}
 #: The export that ``finetune`` suggests for a quantized base.
-EXPORT = "--to gguf --dtype q8_0 --merge-into held"
+EXPORT = "--to gguf --dtype q8_0"
 KNOWN_DEVICE = "scanner"
 NEW_DEVICES = ("tablet", "speaker", "projector")
 

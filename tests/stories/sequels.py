@@ -60,9 +60,7 @@ class Run:
         return self.terminal.type("finetune", *words, *options, **stopping)
 
     def export(self, *options):
-        # The adapter was trained beside the rounded weights, which transformers can't compute.
-        merging = ["--merge-into=held"] if self.is_quantized else []
-        self.terminal.type("export", "run", *options, *merging)
+        self.terminal.type("export", "run", *options)
 
     def load_model(self, merged=False):
         folder = self.inputs.find_result("run")

@@ -22,6 +22,7 @@ NAMES |= {f"ffn_{x}": f"mlp.{x}_proj" for x in ("gate", "up", "down")}
 STEPS = ("--steps=3", "--train.lr=0.01")
 STAGES = ("--pipeline.stages=2", "--link.transport=memory")
 HELD = "--merge-into=held"
+ORIGINAL = "--merge-into=original"
 EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 EXPERTS["norm_topk_prob"] = True
 
@@ -50,7 +51,7 @@ def load_gguf(folder, model):
 
 def export(home, *words):
     """Return the run's model, and that of its q4_0 export."""
-    forks.done("export", "run", "--out=hf", HELD, cwd=home)
+    forks.done("export", "run", "--out=hf", cwd=home)
     forks.done("export", "run", "--out=file", "--to=gguf", "--dtype=q4_0", *words, cwd=home)
     tuned, other = (transformers.AutoModelForCausalLM.from_pretrained(home / "hf") for _ in "ab")
     return tuned, load_gguf(home / "file", other)
@@ -79,10 +80,11 @@ def test_the_suggested_lines_give_the_loss_and_the_divergence_of_the_file(tmp_pa
     shown = " ".join(
         finetuning.finetune(tmp_path, *STEPS, "--model.dtype=nf4", "--verbose").split()
     )
-    assert "thinwire export run --to gguf --dtype q8_0 --merge-into held" in shown
-    assert "thinwire eval run --dtype q4_0 --merge-into held" in shown
-    tuned, exported = export(tmp_path, HELD)
-    *_, narrow, exact = score(tmp_path, "--dtype=Q4_0", "--dtype=float32", HELD, "--generate")
+    assert "thinwire export run --to gguf --dtype q8_0" in shown
+    assert "thinwire eval run --dtype q4_0" in shown
+    assert "--merge-into" not in shown
+    tuned, exported = export(tmp_path)
+    *_, narrow, exact = score(tmp_path, "--dtype=Q4_0", "--dtype=float32", "--generate")
     assert narrow["loss"] == pytest.approx(finetuning.loss_of_answers(exported, tmp_path), abs=5e-3)
     assert narrow["kl"] == pytest.approx(divergence_of_answers(tuned, exported, tmp_path), rel=0.05)
     assert narrow["generated"]["prompts"] == len(finetuning.PAIRS)
@@ -114,8 +116,9 @@ def test_two_processes_give_the_loss_of_a_file_on_the_original(family, changes, 
     else:
         finetuning.prepare(tmp_path, family, **changes)
     finetuning.finetune(tmp_path, *STEPS, *options, *STAGES)
-    tuned, exported = export(tmp_path)
-    own, *_, found = score(tmp_path, "--dtype=q4_0", "--nproc=2")
+    base = [] if "--lora.rank=none" in options else [ORIGINAL]
+    tuned, exported = export(tmp_path, *base)
+    own, *_, found = score(tmp_path, "--dtype=q4_0", "--nproc=2", *base)
     expected = [finetuning.loss_of_answers(model, tmp_path) for model in (tuned, exported)]
     # An embedding is looked up in 16 bits, which may change a router's choice.
     assert [own["loss"], found["loss"]] == pytest.approx(expected, abs=0.01)

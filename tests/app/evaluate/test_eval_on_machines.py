@@ -23,7 +23,7 @@ def test_two_homes_score_another_file_with_the_stages_that_they_have(tmp_path, i
     scoring = [*EVAL, "--codec=off" if is_tied else "--prompts=3"]
     if not is_tied:  # The other machine is sent only the quantized weights, and merges into these.
         layout.append("--model.dtype=nf4")
-        scoring += ["--dtype=q4_0", "--merge-into=held"]
+        scoring += ["--dtype=q4_0"]
     with Net(tmp_path) as net:
         public = net.public("public")
         one = net.home("one")

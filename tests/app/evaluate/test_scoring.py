@@ -81,15 +81,15 @@ def test_a_run_is_what_its_summary_says(processes: int, pool: Pool, tmp_path: Pa
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("stages", [1, 2])
-def test_a_codec_without_a_link_is_said_to_have_no_effect(stages, pool, tmp_path):
+def test_a_codec_without_a_link_is_refused(pool, tmp_path):
     folder = str(tmp_path / "run")
-    pool.run(run, [*TINY, "--data.path", text_in(tmp_path)], folder, world_size=stages)
-    ((exact, plain),) = pool.run(scored, ["--codec=off"], folder, world_size=1)
-    ((coded, shown),) = pool.run(scored, ["--codec=int2"], folder, world_size=1)
-    is_equal = coded["scores"][0]["loss"] == exact["scores"][0]["loss"]
-    assert is_equal == ("--codec has no effect" in shown) == (stages == 1)
-    assert "no effect" not in plain
+    words = [*TINY, "--data.path", text_in(tmp_path), "--forward=topk:0.2"]
+    pool.run(run, words, folder, world_size=1)
+    ((refusal, _),) = pool.run(scored, ["--codec=int2"], folder, world_size=1)
+    assert "no link to compress" in refusal
+    ((document, shown),) = pool.run(scored, ["--codec=as-trained"], folder, world_size=1)
+    assert document["scores"][0]["loss"] == summary_of(folder)["val_loss"]
+    assert "topk" not in shown
 
 
 @pytest.mark.long

@@ -179,9 +179,9 @@ class Run:
         self.config = as_stored(self.config, self.folder)
         (self.folder / "run.json").write_text('{"system": ""}')
 
-    def export(self, form: str = "gguf", dtype: str = "f32", as_held: bool = False) -> Path:
+    def export(self, form: str = "gguf", dtype: str = "f32", as_held: bool = True) -> Path:
         """Return the GGUF file of an export, or else its folder."""
-        (out := self.home / f"{form}-{dtype}{'-held' * as_held}").mkdir()
+        (out := self.home / f"{form}-{dtype}{'' if as_held else '-original'}").mkdir()
         if not form.startswith("gguf"):
             stored_as = torch.bfloat16 if dtype == "bf16" else None
             pretrained.export_run(

@@ -65,14 +65,26 @@ def test_a_gguf_file_has_the_experts_of_gpt_oss_as_held_and_its_announced_size(r
         tmp_path, *LORA, "--lora.targets=q_proj", "--model.dtype=nf4", f"--data.rules={rules}"
     )
     assert distance(run, True) < 1e-3
-    merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf-f32-held")
+    merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf-f32")
     tensors = {x.name: x for x in gguf.GGUFReader(run.export("gguf", "q8_0", True)).tensors}
     down = tensors["blk.0.ffn_down_exps.weight"]
     expected = merged.model.layers[0].mlp.experts.down_proj.detach().mT
     found = torch.tensor(gguf.dequantize(down.data, down.tensor_type))
     assert (found - expected).abs().max() <= expected.abs().max() / 200
     size = sum(x.n_bytes for x in tensors.values())
-    assert estimate_gguf_sizes(run.config, run.folder, ["q8_0"], True) == [size]
+    assert estimate_gguf_sizes(run.config, run.folder, ["q8_0"]) == [size]
+
+
+@pytest.mark.long
+def test_the_original_base_is_not_rounded_as_a_run_in_bfloat16_held_it(tmp_path):
+    save_base(tmp_path)
+    run = Run(tmp_path, "--lora.rank=2", "--lora.targets=q_proj", "--model.dtype=bfloat16")
+    folders = [run.config.model.source, run.export("hf", as_held=False), run.export("hf")]
+    models = [transformers.AutoModelForCausalLM.from_pretrained(folder) for folder in folders]
+    base, original, held = (model.model.layers[0].mlp.up_proj.weight for model in models)
+    assert torch.equal(original, base)
+    assert torch.equal(held, base.bfloat16().float())
+    assert not torch.equal(held, base)
 
 
 def test_an_adapter_has_no_base_to_choose(tmp_path):
@@ -90,4 +102,4 @@ def test_the_announced_size_is_that_of_the_gguf_file_of_a_tied_model(option, tmp
     save_base(tmp_path, tie_word_embeddings=True)
     run = Run(tmp_path, "--lora.rank=2", option)
     size = sum(x.n_bytes for x in gguf.GGUFReader(run.export("gguf", "q8_0")).tensors)
-    assert estimate_gguf_sizes(run.config, run.folder, ["q8_0"], False) == [size]
+    assert estimate_gguf_sizes(run.config, run.folder, ["q8_0"]) == [size]

@@ -23,7 +23,7 @@ from thinwire.app.cli.run_options import (
 from thinwire.app.cli.stand_in import open_as_run
 from thinwire.app.config import by_name
 from thinwire.app.config.config import KINDS, PRETRAINED, WHOLE, Config, ConfigError, DataConfig
-from thinwire.app.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest, OtherRun
+from thinwire.app.config.requests import AS_TRAINED, BASES, HELD, OFF, EvalRequest, OtherRun
 from thinwire.app.data import files as data_files
 from thinwire.app.export import gguf
 from thinwire.app.launch.local import launcher, processes
@@ -114,7 +114,7 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
         "or f32; may be given several times",
     )
     parser.add_argument(
-        "--merge-into", choices=BASES, help="the base of that export (default original)"
+        "--merge-into", choices=BASES, help="the base of that export (default held)"
     )
     parser.add_argument("--split", choices=SPLITS, default="val", help="default val")
     parser.add_argument("--statistics", metavar="FILE", help="a file written by recalibrate")
@@ -328,7 +328,7 @@ def _pop_exports(options: dict[str, Any]) -> tuple[tuple[str, ...], str]:
                 f"--dtype {dtype} can't be scored, since only llama-quantize rounds to it; take "
                 "q8_0, q5_0 or q4_0, or try the exported file in llama.cpp"
             )
-    return dtypes, merge_into or ORIGINAL
+    return dtypes, merge_into or HELD
 
 
 def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, Any]) -> Config:

@@ -19,7 +19,7 @@ _EXAMPLES = """examples:
   thinwire export runs/one                        a folder for from_pretrained
   thinwire export runs/one --to adapter --out lora
   thinwire export runs/one --to gguf              for llama.cpp and Ollama
-  thinwire export runs/one --to gguf --dtype q8_0 --merge-into held
+  thinwire export runs/one --to gguf --dtype q8_0
 """
 FORMATS = ("hf", "adapter", "safetensors", *gguf.FORMS)
 
@@ -64,8 +64,8 @@ def parse_export_args(
     parser.add_argument(
         "--merge-into",
         choices=BASES,
-        help="the base of a quantized run: its original weights, or these as the run held them, "
-        "which is the model that was validated (default original)",
+        help="held: the base as the run has rounded or quantized it, which gives the validated "
+        "model; original: the weights in the base's files (default held)",
     )
     parser.add_argument(
         "--step",

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import CAUSAL, KINDS, QUANTIZED, ConfigError
-from thinwire.app.config.requests import HELD
 from thinwire.app.runs import inference_settings, stored_settings
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -74,32 +73,32 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
         else:
             line = shell_line("thinwire", "generate", str(folder), "PROMPT", *nodes)
             yield f"to try the model: {line}"
-    # An adapter has learned on the rounded base, and loses some of that on the original.
-    base = ["--merge-into", HELD] if config.model.dtype in QUANTIZED else []
+    # Only a merge has the quantized base on which the adapter has learned.
+    is_quantized = config.model.dtype in QUANTIZED
     model_type = json.loads((folder / KEPT / "config.json").read_bytes())["model_type"]
     has_gguf = is_causal and (can_export(model_type) or find_converter())
-    if base or (config.lora.rank and not has_gguf):
-        line = shell_line("thinwire", "export", str(folder), *base)
+    if is_quantized or (config.lora.rank and not has_gguf):
+        line = shell_line("thinwire", "export", str(folder))
         yield f"for transformers, with the adapter merged: {line}"
     if has_gguf:
-        yield from _suggest_gguf(folder, base, nodes)
+        yield from _suggest_gguf(folder, is_quantized, nodes)
 
 
-def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> Iterator[str]:
+def _suggest_gguf(folder: Path, is_quantized: bool, nodes: Sequence[str]) -> Iterator[str]:
     """Suggest the GGUF file that keeps the result, and name the smaller ones.
 
-    ``base`` has the options of a quantized run, and ``nodes`` those of one on several machines.
+    ``nodes`` has the options of a run on several machines.
     """
     from thinwire.app.export.pretrained import estimate_gguf_sizes
 
     dtypes = ["f16", "q8_0", "q5_0", "q4_0"]
     export = ["thinwire", "export", str(folder), "--to", "gguf"]
-    if base:  # A model that had to be quantized for training would not fit in 16 bits either.
+    if is_quantized:  # Such a model would not fit in 16 bits either.
         dtypes.remove("f16")
-        export += ["--dtype", dtypes[0], *base]
+        export += ["--dtype", dtypes[0]]
     try:
         config = inference_settings.load_to_evaluate(folder, {})
-        size, *sizes = map(bytes_text, estimate_gguf_sizes(config, folder, dtypes, bool(base)))
+        size, *sizes = map(bytes_text, estimate_gguf_sizes(config, folder, dtypes))
     except ConfigError:  # The layout of llama.cpp's converter is unknown, or the export says why.
         yield f"for Ollama and llama.cpp: {shell_line(*export)}"
         return
@@ -108,5 +107,5 @@ def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> It
     # Pairs have no ordinary loss, and a run may have held nothing out.
     is_validated = "val_loss" in StoredRun(folder).read_summary()
     data = [] if is_validated and not config.train.dpo else ["CHATS"]
-    score = shell_line("thinwire", "eval", str(folder), *data, "--dtype", dtypes[-1], *base, *nodes)
+    score = shell_line("thinwire", "eval", str(folder), *data, "--dtype", dtypes[-1], *nodes)
     yield Detail(f"{smaller} may lose what was learned; score one first: {score}")

@@ -53,7 +53,7 @@ class EvalRequest:
     lists_all_codecs: bool = True
     finds_own_data: bool = True
     dtypes: tuple[str, ...] = ()
-    merge_into: str = ORIGINAL
+    merge_into: str = HELD
     data_name: str = ""
     data_sha256: str = ""
     is_own_file: bool = False

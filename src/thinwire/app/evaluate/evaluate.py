@@ -30,7 +30,7 @@ from thinwire.app.config.config import (
 )
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.config.plans import forward_text, read_edges, write_edges
-from thinwire.app.config.requests import AS_TRAINED, OFF, EvalRequest
+from thinwire.app.config.requests import AS_TRAINED, HELD, OFF, EvalRequest
 from thinwire.app.config.traffic import split_merging
 from thinwire.app.evaluate import exact_match, export_scores, own_file, statistics, trained_records
 from thinwire.app.planning.resolve import spec_checks
@@ -163,6 +163,8 @@ def score_run(
     recalibrate.
     """
     folder = run_folder.folder
+    if config.num_stages == 1:
+        config = _drop_links(config, request, folder)
     if not request.lists_all_codecs:  # Each codec costs a pass over the data.
         request = dataclasses.replace(request, codecs=(*_list_shown_codecs(request, config.plan),))
     latest, lines = find_checkpoint(run_folder, place.rank, place.world_size, with_backup=True)
@@ -206,6 +208,21 @@ def score_run(
         heading += f"; the loss counts {_describe_counted(config, data)}"
     column = Column(document["run"], scorer.step, scores)
     return Result(document, column, heading, _list_notes(scorer, config, data), scorer.cuts)
+
+
+def _drop_links(config: Config, request: EvalRequest, folder: Path) -> Config:
+    """Return the settings of a run with one stage, without the compression that it never used.
+
+    Raises ConfigError for a codec that needs a link.
+    """
+    for codec in request.codecs:
+        if split_merging(codec)[1] not in (OFF, AS_TRAINED, "raw"):
+            raise ConfigError(
+                f"--codec {codec}: {folder} has a single stage, and so no link to compress; "
+                "leave the option out"
+            )
+    plan = PlanConfig(OFF, OFF, merge=config.plan.merge)
+    return ResolvedConfig.freeze(config, plan=plan)
 
 
 def print_results(screen: Console, results: Sequence[Result]) -> str:
@@ -499,7 +516,8 @@ def _list_scores(scorer: _Scorer, config: Config, data: Data) -> list[Score]:
     if scorer.generated:
         scores.append(make_matches([], scorer.generated))
     for export in scorer.exports:
-        parts = [f"{export.dtype} export on the {request.merge_into} base"]
+        base = "" if request.merge_into == HELD else f" on the {request.merge_into} base"
+        parts = [f"{export.dtype} export{base}"]
         scores.append(make_loss(parts, export.evaluation, scorer.base))
         if export.generated:
             scores.append(make_matches(parts, export.generated))
@@ -592,8 +610,6 @@ def _list_notes(scorer: _Scorer, config: Config, data: Data) -> list[str]:
         plan = forward_text(build_eval_plan(config.plan, codec))
         if codec not in (OFF, plan):
             lines.append(f"codec {codec} sends activations as {plan}")
-    if config.num_stages == 1 and request.names_codecs and {*request.codecs} != {OFF}:
-        lines.append("note: the run has a single stage and so no link; --codec has no effect")
     if request.shows_codecs:
         lines += [f"note: {line}" for line in codec_off_warnings(config.plan, request)]
     return [*lines, *scorer.notes, *_describe_inputs(config, data, request)]

@@ -53,16 +53,18 @@ class ExportScore:
 
 def check_request(config: Config, folder: Path, request: EvalRequest) -> None:
     """Raise ConfigError on all ranks if the exports of a run can't be scored (collective)."""
-    from thinwire.app.export.pretrained import check_own_gguf
+    from thinwire.app.export.pretrained import check_has_base, check_own_gguf
 
     with blame("--dtype", ConfigError):
         check_own_gguf(config, folder)
-    if config.model.dtype not in QUANTIZED or request.merge_into == HELD:
+    if request.merge_into == HELD:
         return
-    if any(ranks.gather_json(bool(Files(config.model.source).partial))):
+    check_has_base(config, folder)
+    is_quantized = config.model.dtype in QUANTIZED
+    if is_quantized and any(ranks.gather_json(bool(Files(config.model.source).partial))):
         raise ConfigError(
-            f"--dtype: a machine has been sent the base only in {config.model.dtype}; add "
-            f"--merge-into {HELD}, or name its copy of the original with --model.path"
+            f"--merge-into: a machine has been sent the base only in {config.model.dtype}; leave "
+            "the option out, or name that machine's copy of the original with --model.path"
         )
 
 

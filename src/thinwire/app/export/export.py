@@ -27,7 +27,7 @@ from thinwire.app.config.config import (
     ConfigError,
 )
 from thinwire.app.config.plans import OFF, forward_text
-from thinwire.app.config.requests import HELD
+from thinwire.app.config.requests import ORIGINAL
 from thinwire.app.export import gguf, model_usage, pretrained, publish
 from thinwire.app.export.gguf import hf_converter, projector
 from thinwire.app.export.gpt import save_as_gpt2
@@ -73,16 +73,17 @@ def export_run(
 ) -> int:
     """Write the model of the run in ``folder`` into the new folder ``out``; returns the exit code.
 
-    That is the run's result, unless ``step`` names another checkpoint. ``merge_into`` is ``held``
-    or, by default, ``original``. Raises ConfigError if the model can't be exported; nothing is
-    written then.
+    That is the run's result, unless ``step`` names another checkpoint. ``merge_into`` is
+    ``original`` or, by default, ``held``. Raises ConfigError if the model can't be exported;
+    nothing is written then.
     """
     if dtype is not None:
         _check_dtype(dtype, form)
     if merge_into is not None and form not in ("hf", gguf.MERGED):
         raise ConfigError(f"--to {form} merges nothing; leave --merge-into out")
-    # A run that has not quantized its base has held the original.
-    as_held = merge_into == HELD and config.model.dtype in QUANTIZED
+    as_held = merge_into != ORIGINAL
+    if not as_held:
+        pretrained.check_has_base(config, folder)
     plugins.load_all(config.plugin)
     if form in gguf.FORMS:
         dtype = gguf.shorten_type(dtype or "f16")
@@ -93,33 +94,25 @@ def export_run(
     _write_export(
         config, folder, lambda _: open_weights(shards), saved_step, form, out, dtype, as_held
     )
-    if changes := _list_unvalidated_changes(config, form, dtype, as_held):
-        line = f"note: these are not the weights that were validated, since {' and '.join(changes)}"
+    rounding = _describe_rounding(config, form, dtype)
+    if rounding:
+        line = f"note: these are not the weights that were validated, since {rounding}"
         say(console(True), f"{line}; the loss and the answers may differ")
     return 0
 
 
-def _list_unvalidated_changes(
-    config: Config, form: str, dtype: str | None, as_held: bool
-) -> list[str]:
-    """Return how the weights of an export differ from those with which the run has computed."""
-    changes = []
-    trained = config.model.dtype
-    if trained in QUANTIZED and form in ("hf", gguf.MERGED) and not as_held:
-        changes.append(
-            f"the adapter was trained on the base in {trained}, but is merged into the original "
-            f"(--merge-into {HELD} avoids that)"
-        )
+def _describe_rounding(config: Config, form: str, dtype: str | None) -> str | None:
+    """Return how ``dtype`` changes the weights with which the run has computed, if it does."""
     # Rounding to float16 keeps three more bits than to bfloat16, and is not worth a note.
     precise = ["float32", "float16"]
     if not config.lora.rank:  # Only a merge leaves the values that this type can hold.
-        precise.append(str(trained))
-    if dtype is not None and gguf.DTYPES.get(dtype, dtype) not in precise:
-        rounding = f"the weights are rounded to {dtype}"
-        if gguf.DTYPES.get(dtype, dtype) == "bfloat16" and form != gguf.ADAPTER:
-            rounding += " (stochastically where a small change would be lost)"
-        changes.append(rounding)
-    return changes
+        precise.append(str(config.model.dtype))
+    if dtype is None or gguf.DTYPES.get(dtype, dtype) in precise:
+        return None
+    rounding = f"the weights are rounded to {dtype}"
+    if gguf.DTYPES.get(dtype, dtype) == "bfloat16" and form != gguf.ADAPTER:
+        rounding += " (stochastically where a small change would be lost)"
+    return rounding
 
 
 def _check_dtype(dtype: str, form: str) -> None:
@@ -308,11 +301,13 @@ def _write_export(
     form: str,
     out: Path,
     dtype: str | None = None,
-    as_held: bool = False,
+    as_held: bool = True,
 ) -> None:
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
-    held_type = config.model.dtype if as_held else None
-    if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config, folder)):
+    is_merged = form in ("hf", gguf.MERGED)
+    is_quantized = config.model.dtype in QUANTIZED
+    held_type = config.model.dtype if is_merged and as_held and is_quantized else None
+    if is_merged or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
     replaces = functools.partial(_is_outdated, out, form)
     with (
@@ -431,7 +426,7 @@ def write_for_transformers(
     folder: Path,
     out: Path,
     dtype: torch.dtype | None = None,
-    as_held: bool = False,
+    as_held: bool = True,
 ) -> None:
     """Write the run in ``folder`` to ``out`` in the ``form`` ``hf`` or ``adapter``.
 

@@ -72,7 +72,7 @@ def export_run(
     folder: Path,
     out: Path,
     dtype: torch.dtype | None = None,
-    as_held: bool = False,
+    as_held: bool = True,
     converted_bits: float = 0.0,
 ) -> None:
     """Write the run in ``folder`` to ``out``, as a model of transformers or an adapter of PEFT.
@@ -95,6 +95,12 @@ def export_run(
             _print_note("the whole base is not here; name your copy of it to load the adapter")
     else:
         _write_model(config, weights, folder, out, dtype, as_held, converted_bits)
+
+
+def check_has_base(config: Config, folder: Path) -> None:
+    """Raise ConfigError unless a run has an adapter, which can be merged into another base."""
+    if config.lora.rank is None:
+        raise ConfigError(f"{folder} has trained no adapter to merge; leave --merge-into out")
 
 
 def check_gguf_exportable(
@@ -153,9 +159,7 @@ def check_own_gguf(config: Config, folder: Path) -> None:
     check_gguf_exportable(config, gguf.MERGED, folder)
 
 
-def estimate_gguf_sizes(
-    config: Config, folder: Path, dtypes: Sequence[str], as_held: bool
-) -> list[int]:
+def estimate_gguf_sizes(config: Config, folder: Path, dtypes: Sequence[str]) -> list[int]:
     """Return the bytes of a run's GGUF files. Raises ConfigError unless thinwire writes them."""
     check_own_gguf(config, folder)
     from thinwire.app.export.gguf.writing import estimate_file_size
@@ -163,7 +167,7 @@ def estimate_gguf_sizes(
     if config.lora.rank is not None and not _may_merge_change_sizes(config):
         # PEFT would take seconds to add the adapters to a large model, and to merge them.
         config = dataclasses.replace(config.draft(), lora=LoraConfig())
-    trained = open_trained_model(config, {}, folder, as_held)
+    trained = open_trained_model(config, {}, folder)
     merged = MergedTensors(trained, build_converter(trained.skeleton.config))
     return [estimate_file_size(merged.layout, dtype, merged.list_mxfp4()) for dtype in dtypes]
 
@@ -201,7 +205,7 @@ def export_gguf(
     folder: Path,
     out: Path,
     dtype: str,
-    as_held: bool = False,
+    as_held: bool = True,
 ) -> None:
     """Write the run in ``folder`` to ``out`` for llama.cpp, after ``check_gguf_exportable``.
 
@@ -463,7 +467,7 @@ def _modules_to_save_names(weights: Mapping[str, Tensor]) -> list[str]:
 
 
 def open_trained_model(
-    config: Config, weights: Mapping[str, Tensor], folder: Path, as_held: bool = False
+    config: Config, weights: Mapping[str, Tensor], folder: Path, as_held: bool = True
 ) -> TrainedModel:
     """Return the model of the run in ``folder``, whose tensors are merged when they are read."""
     return TrainedModel(_rebuild_for_export(config, weights, folder), weights, as_held)

@@ -38,7 +38,7 @@ class TrainedModel:
     """
 
     def __init__(
-        self, run: Pretrained, weights: Mapping[str, Tensor], as_held: bool = False
+        self, run: Pretrained, weights: Mapping[str, Tensor], as_held: bool = True
     ) -> None:
         self._run, self._weights, self._adapted = run, weights, run.base
         self._as_held = as_held
@@ -259,9 +259,11 @@ class TrainedModel:
         saved_as = self._saved_as.get(id(tensor))
         if saved_as is None and _LORA in name:  # PEFT also adapts the experts of frozen blocks.
             return torch.zeros(tensor.shape, dtype=tensor.dtype)
-        if saved_as is None:
-            read = self._run.read_held_tensor if self._as_held else self._run.read_base_tensor
-            return _cast(read(name, tensor), tensor.dtype, widens, copies)
+        if saved_as is None and self._as_held:
+            return _cast(self._run.read_held_tensor(name, tensor), tensor.dtype, widens, copies)
+        if saved_as is None:  # A run in 16 bits has rounded its base too.
+            dtype = torch.float32 if tensor.is_floating_point() else tensor.dtype
+            return _cast(self._run.read_base_tensor(name, tensor), dtype, widens, copies)
         value = self._weights.get(saved_as)
         if value is None or value.shape != tensor.shape:
             raise ConfigError(
