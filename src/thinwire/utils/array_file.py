@@ -95,10 +95,9 @@ def _iter_bytes(array: Array) -> Iterator[bytes]:
 
 
 def write_file(path: Path, blocks: Iterator[bytes]) -> None:
-    """Write a file that only its owner can read, and that appears whole or not at all."""
+    """Write a file that appears whole or not at all."""
     temporary = path.with_name(f".{path.name}.part")
     try:
-        temporary.touch(0o600)
         with temporary.open("wb") as file:
             file.writelines(blocks)
             file.flush()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
+import stat
 import sys
 import threading
 import time
@@ -70,6 +72,29 @@ def by_name(path: Path) -> tuple[str, ...]:
     """Return the key that sorts paths alike everywhere; by themselves they ignore case on
     Windows."""
     return path.parts
+
+
+def make_private_folder(folder: Path, own_names: str | None = None) -> None:
+    """Create a folder unless it exists, and close it to other users. Raises OSError.
+
+    With the pattern ``own_names``, a folder that has other entries is the user's, and stays open.
+    """
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    if own_names is None or all(re.fullmatch(own_names, path.name) for path in folder.iterdir()):
+        close_folder(folder)
+
+
+def close_folder(folder: Path) -> None:
+    """Keep other users from reading what is written into an existing folder. Raises OSError."""
+    mode = folder.stat().st_mode
+    if not mode & 0o077:
+        return
+    if not mode & stat.S_ISVTX:  # Such a folder is there for all users, as /tmp is.
+        with contextlib.suppress(OSError):
+            folder.chmod(mode & 0o700)
+            return
+    # The folder is not this user's, or its file system has no modes. Each new file is closed then.
+    os.umask(0o077)
 
 
 def write_atomically(path: Path, text: str | bytes, is_private: bool = False) -> None:

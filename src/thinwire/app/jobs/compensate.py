@@ -55,6 +55,7 @@ from thinwire.utils import devices
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import console, say, waiting
+from thinwire.utils.disk import close_folder
 
 _SAMPLES = 2048  # for running statistics
 
@@ -210,6 +211,7 @@ def _save_run(
     """Save the run in ``folder``, with a checkpoint at the step of ``manifest``."""
     config = ResolvedConfig.freeze(run.config, checkpoint=Config.checkpoint, json=False)
     run = dataclasses.replace(run, config=config)
+    close_folder(folder)
     RunInfo.create(folder)
     stored = run_folder.open_new_run_folder(run.config, folder, 0, 0)
     stored.record_settings(run.config, manifest["step"], run.config.plan)

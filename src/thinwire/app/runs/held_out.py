@@ -43,7 +43,6 @@ def store_records(serialized: str, digest: str, folder: Path) -> None:
     # Without this file, eval says that the scored samples may have been trained on.
     with contextlib.suppress(OSError):
         document = {"sha256": digest, "records": json.loads(serialized)}
-        (folder / HELD_OUT).touch(0o600)  # The files may have been private.
         (folder / HELD_OUT).write_text(json.dumps(document), encoding="utf-8")
 
 

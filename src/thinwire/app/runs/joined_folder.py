@@ -17,7 +17,7 @@ from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.app.runs.stored_run import CLAIM
 from thinwire.utils import confinement
 from thinwire.utils.console.words import is_disk_full
-from thinwire.utils.disk import write_json
+from thinwire.utils.disk import make_private_folder, write_json
 from thinwire.utils.json_records import parse_record
 from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
 
@@ -105,7 +105,8 @@ class JoinedFolders:
             with contextlib.suppress(ConfigError, FolderInUseError):
                 is_new = not folder.exists() or {p.name for p in folder.iterdir()} <= {CLAIM}
                 if is_new or self._is_own(folder):
-                    (folder / CLAIM).mkdir(parents=True, exist_ok=True)
+                    make_private_folder(folder)
+                    (folder / CLAIM).mkdir(exist_ok=True)
                     with contextlib.ExitStack() as unless_noted:
                         lock = FolderLock(folder / CLAIM)
                         unless_noted.callback(lock.release)
@@ -134,6 +135,7 @@ class JoinedFolders:
             shutil.rmtree(folder, ignore_errors=True)
             *_, reason = error.args[0][0]
             raise OSError(f"can't copy {original} for the copy of its run: {reason}") from None
+        make_private_folder(folder)  # It has been given the mode of the original.
         # The folder belongs to the run only when it is complete.
         info = RunInfo.read(original)
         RunInfo.create(folder, **vars(info) | {"branch": self._branch})

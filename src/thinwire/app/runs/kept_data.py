@@ -154,7 +154,7 @@ def keep_data(data: DataConfig, scratch: Path, stores_samples: bool = False) -> 
         return
     kept = KeptData(make_absolute(scratch / KEPT_DATA), stamps)
     try:
-        Path(kept.folder).mkdir(0o700)  # The files may have been private.
+        Path(kept.folder).mkdir()
         if sum(stamp[0] for stamp in stamps.values()) <= MAX_BYTES:
             kept = _copy_files(data, kept)
         elif not stores_samples:

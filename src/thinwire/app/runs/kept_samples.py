@@ -48,7 +48,7 @@ def store_samples(source: Path, folder: Path) -> None:
     if target.exists() and target.samefile(source):
         return
     try:
-        target.mkdir(0o700, exist_ok=True)  # The data may have been private.
+        target.mkdir(exist_ok=True)
         for name in (OWNED, SAMPLES):
             _link_or_copy(source / name, target / name)
     except OSError as error:

@@ -15,7 +15,7 @@ from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.runs.stored_settings import name_base
 from thinwire.utils import running
 from thinwire.utils.console.details import DETAILS_FILE
-from thinwire.utils.disk import write_atomically
+from thinwire.utils.disk import make_private_folder, write_atomically
 from thinwire.utils.lock import is_held
 
 
@@ -81,7 +81,7 @@ def claim_folder(folder: Path, settings: str) -> Path:
 def _try_claim_folder(folder: Path, settings: str) -> bool:
     """Claim the folder by creating its settings file; returns False if another run was first."""
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder)  # Many of its files quote the data.
         with (folder / CONFIG_FILE).open("x", encoding="utf-8") as file:
             file.write(settings)
         return True

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from thinwire.utils.disk import close_folder
 from thinwire.utils.json_records import parse_record
 
 SCORES = "scores.jsonl"
@@ -70,6 +71,7 @@ class Score:
 def append_scores(folder: Path, scores: Sequence[Score]) -> None:
     """Add scores in one write, so that those of two commands don't mix. Raises OSError."""
     lines = "".join(json.dumps(dataclasses.asdict(score)) + "\n" for score in scores)
+    close_folder(folder)  # Earlier releases have left it open.
     with (folder / SCORES).open("a+b", buffering=0) as file:
         file.seek(max(0, file.tell() - 1))
         if file.read(1) not in (b"", b"\n"):  # A full disk has cut the last line short.

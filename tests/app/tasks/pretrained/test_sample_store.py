@@ -50,8 +50,6 @@ def test_a_command_tokenizes_once_and_keeps_private_parts_apart(model, tmp_path,
     sent = sample_file.read_file(first.folder / SAMPLES)
     assert (sent.hashes, sent.held_out) == (None, "")
     assert not len(sample_file.read_file(first.folder / OWNED).train.tokens)
-    for name in (".", SAMPLES, OWNED):
-        assert not stat.S_IMODE((first.folder / name).stat().st_mode) & 0o077
 
 
 def test_a_file_of_samples_stores_every_attribute_of_the_texts(model, tmp_path):

@@ -25,6 +25,7 @@ from thinwire.app.launch.transfer.inputs import (
 )
 from thinwire.app.runs.stored_run import CLAIM
 from thinwire.utils.console.words import listed, shell_line
+from thinwire.utils.disk import make_private_folder
 from thinwire.utils.lock import LOCK_FILE, FolderInUseError, FolderLock, is_held
 from thinwire.utils.units import bytes_text
 
@@ -51,6 +52,7 @@ class ReceivedInputs:
         for folder in {*map(download_dir, self._sources)}:
             mark = _MARKS / f"{folder.name}-{secrets.token_hex(4)}"
             with contextlib.suppress(OSError):  # A machine that has all inputs needs no folder.
+                make_private_folder(RECEIVED)
                 mark.mkdir(parents=True)
                 self._marks[mark] = FolderLock(mark)
 

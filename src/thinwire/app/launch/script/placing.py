@@ -15,7 +15,7 @@ from thinwire.app.launch.protocol.conversation import safe_join
 from thinwire.app.launch.transfer.inputs import RECEIVED, fingerprint
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import counted, printable
-from thinwire.utils.disk import write_json
+from thinwire.utils.disk import make_private_folder, write_json
 
 #: The fingerprint of each file that has been placed, by its path.
 _PLACED = RECEIVED / "placed.json"
@@ -54,6 +54,7 @@ def install_files(files: Mapping[str, list[Any]], received: Path, relative: str)
         if is_ours or _can_create(target):
             target.parent.mkdir(parents=True, exist_ok=True)
             temporary = target.with_name(f".part-{os.getpid()}")
+            temporary.touch(0o600)  # The file leaves the private folder, and may have data.
             shutil.copyfile(safe_join(received, name), temporary)
             with temporary.open("rb") as file:
                 if file.read(2) == b"#!":  # Modes are not sent.
@@ -63,7 +64,7 @@ def install_files(files: Mapping[str, list[Any]], received: Path, relative: str)
         else:
             conflicts.append(str(target))
     if copied:
-        RECEIVED.mkdir(exist_ok=True)
+        make_private_folder(RECEIVED)
         write_json(_PLACED, previous | copied)
         count = counted(len(copied), "file")
         notify(f"copied {count} of the script's folder to {folder.absolute()}")

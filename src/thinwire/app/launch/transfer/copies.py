@@ -28,6 +28,7 @@ from thinwire.app.runs.checkpoint.weights import MODEL_FILE, OPTIMIZER_FILE
 from thinwire.store.flush import flush
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
+from thinwire.utils.disk import make_private_folder
 
 _REFERENCES_S = 60.0  # the longest that references may take under ``auto``
 _DISK_FACTOR = 4  # the free space that they need then, in multiples of their size
@@ -200,6 +201,7 @@ class CheckpointCopy:
     ) -> None:
         """Gather the next copy, and flush it to the disk."""
         shutil.rmtree(self._staging, ignore_errors=True)
+        make_private_folder(self._staging)
         self._link_local_files(next(iter(offer.sizes.values())))
         contents = dict.fromkeys(offer.replica, CopyLevel.WEIGHTS)
         if not is_best and self._references == "always":

@@ -638,8 +638,7 @@ async def _fetch_source(source: Source, starter: RpcEndpoint, screen: Console) -
     folder = download_dir(source)
     name = Path(source.text).name
     is_samples = source.setting == SAMPLES_SOURCE
-    mode = 0o700 if is_samples else 0o777  # The data may have been private.
-    await receive_files(name, expected_files(source), folder, starter, screen, mode)
+    await receive_files(name, expected_files(source), folder, starter, screen)
     label = "the file" if is_samples else source.setting
     say_detail(screen, f"thinwire: {label} {name} is in {folder}")
     places = [*_root_places(source).values()]

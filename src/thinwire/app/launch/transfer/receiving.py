@@ -21,7 +21,7 @@ from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import NoSpaceError
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import counted
-from thinwire.utils.disk import patiently
+from thinwire.utils.disk import make_private_folder, patiently
 from thinwire.utils.units import bytes_text
 
 DIGEST = ".xxh3"  # the ending of the file that has the digest of a tensor's file
@@ -44,15 +44,14 @@ async def receive_files(
     folder: Path,
     starter: RpcEndpoint,
     screen: Console,
-    mode: int = 0o777,
 ) -> None:
-    """Fetch those of the offered ``files`` that are not intact in ``folder``, which gets ``mode``.
+    """Fetch those of the offered ``files`` that are not intact in the private ``folder``.
 
     Raises:
         ConfigError: They can't be fetched or written, or they arrive damaged twice.
     """
     try:
-        async with _lock_folder(folder, mode):
+        async with _lock_folder(folder):
             files = await _missing_or_damaged(label, files, screen)
             for _ in range(2):
                 await _fetch_files(label, files, folder, starter, screen)
@@ -64,7 +63,7 @@ async def receive_files(
 
 
 @contextlib.asynccontextmanager
-async def _lock_folder(folder: Path, mode: int) -> AsyncIterator[None]:
+async def _lock_folder(folder: Path) -> AsyncIterator[None]:
     """Let machines that share a disk take turns in ``folder``."""
     from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
 
@@ -72,7 +71,7 @@ async def _lock_folder(folder: Path, mode: int) -> AsyncIterator[None]:
     while lock is None:
         await asyncio.sleep(TICK_S)
         # A run that has just ended may have removed it.
-        folder.mkdir(mode, parents=True, exist_ok=True)
+        make_private_folder(folder)
         with contextlib.suppress(FolderInUseError):
             if not is_held(folder):
                 lock = FolderLock(folder)

@@ -30,7 +30,7 @@ from thinwire.app.config.spelling import BACKUP
 from thinwire.app.runs.checkpoint.manifest import find_manifest_fault
 from thinwire.app.runs.checkpoint.weights import MODEL_FILE
 from thinwire.store.flush import flush
-from thinwire.utils.disk import patiently
+from thinwire.utils.disk import make_private_folder, patiently
 from thinwire.utils.lock import LOCK_FILE
 
 _LOG = logging.getLogger(__name__)
@@ -134,8 +134,9 @@ def list_unfinished(rank_path: Path) -> list[Path]:
 
 
 def create_rank_folder(rank_path: Path) -> None:
-    """Create a rank's folder, and sync it and its parents to disk. Raises OSError."""
-    rank_path.mkdir(parents=True, exist_ok=True)
+    """Create a rank's private folder, and sync it and its parents to disk. Raises OSError."""
+    make_private_folder(rank_path.parent, own_names=rf"\..*|{_RANK.pattern}|{COPY}|{BEST_COPY}")
+    make_private_folder(rank_path)
     for folder in (rank_path, *rank_path.absolute().parents[:2]):
         flush(folder)
 

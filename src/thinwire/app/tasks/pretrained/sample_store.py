@@ -112,7 +112,7 @@ def _compute_key(config: Config) -> str:
 @contextlib.contextmanager
 def _lock(folder: Path) -> Iterator[None]:
     """Wait while another process of this machine tokenizes, which takes all cores."""
-    folder.mkdir(0o700, exist_ok=True)
+    folder.mkdir(exist_ok=True)
     lock = None
     while lock is None:
         with contextlib.suppress(FolderInUseError):

@@ -18,6 +18,7 @@ from thinwire.app.tools.study.results import RESULTS, Result, load
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, waiting
+from thinwire.utils.disk import make_private_folder
 
 if TYPE_CHECKING:
     from thinwire.app.tools.study.runner import Runner
@@ -55,7 +56,7 @@ def run(arguments: Sequence[str]) -> int:
     try:
         if options.report and not folder.is_dir():
             raise ConfigError(f"--report: there is no study in {folder}; run it first")
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder, own_names=rf"\.lock|runs|study\.\w+|{RESULTS}")
         _check_own_files(folder)
         lock = None if options.report else FolderLock(folder)
         status = console(to_stderr=True)

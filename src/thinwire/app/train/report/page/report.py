@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import dataclasses
 import hashlib
 import itertools
@@ -112,6 +113,10 @@ def _write_page(content: dict[str, Any], out: Path) -> None:
     page = render_page(content)
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
+        out.touch(0o600)  # The page quotes records, and may lie outside a run's private folder.
+        if out.is_file():
+            with contextlib.suppress(OSError):  # Some file systems have no modes.
+                out.chmod(0o600)
         out.write_bytes(page)
     except OSError as error:
         raise ConfigError(f"can't write {out}: {error.strerror}") from None
