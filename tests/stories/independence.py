@@ -13,7 +13,7 @@ from tests.stories.verdicts import RefusedError, expect
 _ORIGINAL = "original"
 #: The folder that each option names, if the story keeps it outside the original's folder.
 _PLACES = {"--export-to": "tuned", "--checkpoint.dir": "shards"}
-_COPY_NOTE = "is a copy of"
+_COPY_NOTE = "was moved or copied"
 
 
 def edit_base_and_copy_run(run):

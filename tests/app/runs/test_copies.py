@@ -1,4 +1,4 @@
-"""A copy of a run trains on as its original would, and writes to none of that run's places."""
+"""A moved or copied run trains on as its original would, and writes to none of its places."""
 
 import shutil
 from pathlib import Path
@@ -37,7 +37,7 @@ def test_a_copy_goes_on_to_the_bit_and_leaves_the_places_of_its_original_alone(t
     places = [tmp_path / name for name in ("run", "shards", "tuned")]
     before = read_files(*places)
     shutil.copytree(tmp_path / "run", tmp_path / "copy")
-    assert "note: copy is a copy of" in resume(tmp_path, "copy")
+    assert "note: copy was moved or copied from" in resume(tmp_path, "copy")
     assert read_files(*places) == before
     assert "copy" not in resume(tmp_path, "run")
     assert digests(tmp_path / "copy", STATE) == digests(tmp_path / "shards", STATE) != {}
@@ -75,14 +75,26 @@ def test_an_original_does_not_take_the_checkpoints_of_its_copy(tmp_path):
 
 
 @pytest.mark.long
-def test_a_moved_run_keeps_its_places(tmp_path):
+def test_a_moved_run_and_its_copy_go_on_alike_and_leave_the_earlier_places_alone(tmp_path):
     train(tmp_path, *PLACES)
+    before = read_files(tmp_path / "shards", tmp_path / "tuned")
     (tmp_path / "run").rename(tmp_path / "moved")
-    assert "is complete" in resume(tmp_path, "moved", "--steps=4", code=2)
-    assert StoredRun(shutil.copytree(tmp_path / "moved", tmp_path / "copy")).original
-    assert "copy" not in resume(tmp_path, "moved")
-    assert (tmp_path / "shards/rank-0/step-00000010").exists()
-    assert "thinwire_step: 10" in (tmp_path / "tuned/README.md").read_text()
+    shutil.copytree(tmp_path / "moved", tmp_path / "copy")
+    for name in ("moved", "copy"):
+        assert f"keeps its checkpoints in {name} instead of" in resume(tmp_path, name)
+        assert "thinwire_step: 10" in (tmp_path / name / "export/README.md").read_text()
+    assert read_files(tmp_path / "shards", tmp_path / "tuned") == before
+    assert digests(tmp_path / "copy", STATE) == digests(tmp_path / "moved", STATE) != {}
+
+
+@pytest.mark.long
+def test_a_run_finds_the_checkpoints_that_were_moved_with_it(tmp_path):
+    (tmp_path / "old").mkdir()
+    train(tmp_path / "old", *PLACES)
+    home = (tmp_path / "old").rename(tmp_path / "new")
+    assert 4 in result.list_local_steps(home / "run")
+    resume(home, "run", f"--data.path={text_in(home)}")
+    assert (home / "run/rank-0/step-00000010").exists()
 
 
 @pytest.fixture
@@ -97,14 +109,18 @@ def copy(tmp_path, monkeypatch):
     return Path(shutil.copytree("run", "copy"))
 
 
-def test_only_a_folder_whose_recorded_place_still_has_its_run_is_a_copy(copy, tmp_path):
-    assert StoredRun(copy).original == tmp_path / "run"
+def test_only_a_run_at_its_recorded_path_has_not_moved(copy):
     Path("link").symlink_to("run")
-    assert StoredRun(Path("link")).original is None
-    RunInfo.update(Path("run"), run="another")
-    assert StoredRun(copy).original is None
+    assert StoredRun(copy).has_moved
+    assert not StoredRun(Path("link")).has_moved
     RunInfo.update(Path("run"), path="")
-    assert StoredRun(Path(shutil.copytree("run", "old"))).original is None
+    assert StoredRun(Path("run")).has_moved
+
+
+def test_a_run_of_the_first_release_keeps_its_rules_when_it_takes_its_own_places(copy):
+    RunInfo.update(copy, path="")
+    assert "copy may be a copy, so it keeps its checkpoints in copy" in separate_copy(copy, {})
+    assert StoredRun(copy).read_config().data.rules == 1
 
 
 def test_a_copy_neither_uploads_nor_exports_through_a_link(copy):
@@ -118,7 +134,7 @@ def test_a_copy_neither_uploads_nor_exports_through_a_link(copy):
 @pytest.mark.parametrize("typed", [{"checkpoint.dir": "shards"}, {"export_to": "tuned"}])
 def test_a_place_of_the_original_is_refused_if_it_is_typed_again(copy, typed):
     for _ in ("before the copy has its own places", "afterwards"):
-        with pytest.raises(ConfigError, match="is taken, and copy is a copy of a run"):
+        with pytest.raises(ConfigError, match="is taken, and copy may be a moved run or a copy"):
             separate_copy(copy, typed)
         separate_copy(copy, dict.fromkeys(typed, "new"))
 
@@ -134,4 +150,9 @@ def test_a_machine_that_joins_a_copy_keeps_its_shards_of_the_original(tmp_path):
         cluster.completes(cluster.start("--resume=copy", "--steps=8"), cluster.join())
         assert read_files(cluster.run, joined) == before
         cluster.completes(cluster.start("--resume=run", "--steps=8"), cluster.join())
+    # Otherwise the machine would not find its folder again.
+    branches = {
+        RunInfo.read(x).branch for x in tmp_path.rglob("copy*") if (x / "run.json").exists()
+    }
+    assert len(branches) == 1
     assert digests(joined.with_name("copy-joined"), STATE) == digests(joined, STATE) != {}

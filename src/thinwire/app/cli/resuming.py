@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.config.config import ConfigError, PipelineConfig
+from thinwire.app.config.config import PipelineConfig
 from thinwire.app.launch.local import launcher, processes
-from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import notify, show_torch_loading
+from thinwire.utils.disk import close_folder
 
 
 def prepare_resume(option: str | None, typed: Mapping[str, Any]) -> Path | None:
@@ -38,15 +39,13 @@ def prepare_resume(option: str | None, typed: Mapping[str, Any]) -> Path | None:
 
 
 def _prepare_folder(folder: Path, typed: Mapping[str, Any]) -> None:
-    """Record where a run is now, or give it places of its own if it is a copy."""
+    """Close a run's folder to others, and give it places of its own if it was moved or copied."""
     run = StoredRun(folder)
-    info = run.info
-    is_new_copy = run.original is not None
-    if info.run and not is_new_copy:
-        # A later copy of a run that has moved is recognized only by this.
-        with contextlib.suppress(ConfigError):  # Resuming says what is wrong with the folder.
-            RunInfo.record_launch(folder, path=str(folder.resolve()))
-    if not (is_new_copy or info.branch):
+    if not run.info.run:  # Resuming says what is wrong with the folder.
+        return
+    with blame(f"--resume {folder}", OSError):
+        close_folder(folder)  # An earlier release, or a copy, may have left it open.
+    if not (run.has_moved or run.info.branch):
         return
     with show_torch_loading(bool(typed.get("json"))):
         # This loads numpy without its threads, so that this process can fork.

@@ -85,7 +85,7 @@ def build_run_document(folder: Path) -> dict[str, Any]:
         raise ConfigError(
             f"{folder} holds compared runs; inspect one of them, as {folder / 'compressed'}"
         )
-    folders = list(dict.fromkeys([folder, *map(Path, run_info.parts)]))
+    folders = list(dict.fromkeys([folder, *StoredRun(folder).list_shard_roots()]))
     states, intact = verify_local_shards(folders, run_info.run)
     newest = _find_latest_shards(intact)
     replica_size = config.ranks * config.parallel.tensor

@@ -1,7 +1,8 @@
-"""Separates a copy of a run folder from its original, before the copy is trained further.
+"""Gives a run that was moved or copied places of its own, before it is trained further.
 
 A copy has the id of its original, and with it the right to replace that run's checkpoints and
-exports. Those outside the folder would be shared, so the copy gets places of its own.
+exports. Those outside the folder would be shared. A moved run is treated as a copy, since nothing
+tells the two apart.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import spelling
 from thinwire.app.config.config import ConfigError
-from thinwire.app.runs import out_folder
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.new_folder import link_or_copy
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import blame
-from thinwire.utils.console.words import listed
-from thinwire.utils.disk import patiently
+from thinwire.utils.console.words import listed, printable
+from thinwire.utils.disk import patiently, write_atomically
+from thinwire.utils.lock import is_held
 
 #: The settings that may name places outside a run's folder.
 _PLACES = ("checkpoint.dir", "export_to", "push")
@@ -40,12 +41,13 @@ def separate_copy(folder: Path, typed: Mapping[str, Any]) -> str:
         ConfigError: The copy would still write to another run's place, or can't be written.
     """
     run = StoredRun(folder)
-    original = run.original
-    _check_places(run, typed, has_own_places=original is None)
+    # A machine that joins for the first time has no settings yet, and so no places.
+    has_moved = run.has_moved and (folder / spelling.CONFIG_FILE).exists()
+    _check_places(run, typed, has_own_places=not has_moved)
     note = ""
-    with blame(f"can't separate {folder} from its original", OSError):
-        if original is not None:
-            note = _take_own_places(run, original, typed)
+    with blame(f"can't prepare {folder}, which was moved or copied", OSError):
+        if has_moved:
+            note = _take_own_places(run, typed)
         # Machines that share the folder may each have some shards on a disk of their own.
         for root in run.info.borrowed:
             _copy_shards(Path(root), run)
@@ -67,21 +69,26 @@ def _check_places(run: StoredRun, typed: Mapping[str, Any], has_own_places: bool
             is_taken = any(map(checkpoint_part.step_folders, rank_folders))
         if is_taken and not is_own:
             raise ConfigError(
-                f"--{name.replace('_', '-')} {typed[name]} is taken, and {run.folder} is a copy of "
-                "a run, which replaces nothing of its original; name a new folder, or leave it out"
+                f"--{name.replace('_', '-')} {typed[name]} is taken, and {run.folder} may be a "
+                "moved run or a copy, which replaces nothing of its original; name a new folder, "
+                "or leave it out"
             )
     for rank_folder in checkpoint_part.rank_folders(run.folder).values():
         if not (has_own_places or rank_folder.resolve().is_relative_to(inside)):
             raise ConfigError(
-                f"{rank_folder} is a link to the checkpoints of the original of {run.folder}; copy "
-                "the run again, with cp -rL"
+                f"{rank_folder} is a link to checkpoints that a moved run or a copy may share with "
+                "its original; copy the run with cp -rL, and resume that"
             )
 
 
-def _take_own_places(run: StoredRun, original: Path, typed: Mapping[str, Any]) -> str:
+def _take_own_places(run: StoredRun, typed: Mapping[str, Any]) -> str:
     """Record that a copy writes only inside its folder, and return the note that says so."""
     folder = run.folder
     info = run.info
+    if is_held(folder):
+        raise ConfigError(
+            f"{folder} is in use by a run in progress; wait until it ends, or stop it"
+        )
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     entries: dict[str, Any] = {}
     changes: dict[str, Any] = {"checkpoint.dir": None, "push": None}
@@ -89,7 +96,7 @@ def _take_own_places(run: StoredRun, original: Path, typed: Mapping[str, Any]) -
     if stored.get("checkpoint.dir") and not typed.get("checkpoint.dir"):
         effects.append(f"keeps its checkpoints in {folder} instead of {stored['checkpoint.dir']}")
     export = run.find_export(stored)
-    if export is not None and _is_shared(Path(export), run, original):
+    if export is not None and not Path(export).resolve().is_relative_to(folder.resolve()):
         name = _choose_export_name(folder, "adapter" if stored.get("lora.rank") else "export")
         entries["export_to"] = name
         # The settings have a place only while the export is still to be done.
@@ -98,33 +105,24 @@ def _take_own_places(run: StoredRun, original: Path, typed: Mapping[str, Any]) -
             effects.append(f"exports to {folder / name} instead of {export}")
     if stored.get("push") and "push" not in typed:
         effects.append(f"does not upload to {stored['push']}")
-    borrowed = [*info.borrowed]
-    for root in (Path(part).resolve() for part in info.parts):
-        if root.is_relative_to(original):  # It has been copied with the folder.
-            root = folder.resolve() / root.relative_to(original)
-        borrowed.append(str(root))
-    out_folder.write_config(folder, by_name.build(stored | changes))
+    if not run.has_joined:  # The starting machine names the branch of the others.
+        entries["branch"] = f"{info.branch}-{secrets.token_hex(4)}"
+    if any(stored.get(name) != value for name, value in changes.items()):
+        # The settings that an earlier release did not have must not get today's defaults.
+        write_atomically(folder / spelling.CONFIG_FILE, spelling.format_toml(stored | changes))
     # This comes last, since the folder no longer counts as a copy then.
     RunInfo.update(
         folder,
         path=str(folder.resolve()),
-        branch=f"{info.branch}-{secrets.token_hex(4)}",
         parts=[],
-        borrowed=borrowed,
+        borrowed=[*info.borrowed, *(str(root.resolve()) for root in run.list_shard_roots())],
         given=info.given and info.given.drop(_PLACES),
         **entries,
     )
     if not effects:
         return ""
-    return f"note: {folder} is a copy of {original}, so it {listed(effects)}"
-
-
-def _is_shared(export: Path, run: StoredRun, original: Path) -> bool:
-    """Return whether a copy would export to the same place as its original, even by a link."""
-    recorded = run.info.export_to
-    if recorded:  # It is relative if it was inside the folder.
-        return export.resolve() == (original / recorded).resolve()
-    return not export.resolve().is_relative_to(run.folder.resolve())
+    origin = f"was moved or copied from {printable(info.path)}" if info.path else "may be a copy"
+    return f"note: {folder} {origin}, so it {listed(effects)}"
 
 
 def _choose_export_name(folder: Path, name: str) -> str:

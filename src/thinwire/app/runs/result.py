@@ -102,7 +102,7 @@ def _format_fetch_hint(folder: Path) -> str:
 def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, str]]:
     """Return by step the intact shards of a whole replica, and why other shards are damaged."""
     run_info = RunInfo.read(folder)
-    parents = dict.fromkeys([folder, *map(Path, run_info.parts)])
+    parents = dict.fromkeys([folder, *StoredRun(folder).list_shard_roots()])
     copies = [parent / checkpoint_part.COPY for parent in parents]
     copies += [x for parent in parents for x in checkpoint_part.list_best_copies(parent).values()]
     states, intact = verify_local_shards([folder / BACKUP, *copies, *parents], run_info.run)

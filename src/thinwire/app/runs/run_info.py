@@ -85,8 +85,8 @@ class RunInfo(_RunState):
         committed: The last step that all ranks have saved.
         best: The step of the best model, if the run keeps that one.
         path: The place of the folder when the run was last started or resumed.
-        branch: A random suffix for each time that the run was copied. A copy's branch begins with
-            that of its original.
+        branch: A random suffix for each time that the run was moved or copied. It begins with the
+            earlier branch.
         parts: The other local folders that have shards of its checkpoints.
         borrowed: The folders with the shards of a copy's original, until the copy has been restored
             from them.

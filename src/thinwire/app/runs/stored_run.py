@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import math
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -85,25 +87,38 @@ class StoredRun:
         """The command line that resumes the run as it was last started."""
         return shell_line("thinwire", self.command, "--resume", str(self.folder))
 
-    # Whether it is a copy
+    # Whether it has been moved or copied
 
     @property
-    def original(self) -> Path | None:
-        """The run of which this folder is a copy, until ``copies.py`` has separated the two.
+    def has_moved(self) -> bool:
+        """Whether the run is not known to be at its recorded path, until ``copies.py`` has acted.
 
-        A run that has moved has none, nor has one that has not recorded its place.
+        Nothing tells a moved run from a copy, since the original may have moved too.
         """
+        recorded = self.info.path
+        try:
+            return not (recorded and self.folder.samefile(recorded))
+        except (OSError, ValueError):
+            return True
+
+    def list_shard_roots(self) -> list[Path]:
+        """Return the other folders on this machine that may have shards of its checkpoints."""
         info = self.info
-        recorded = Path(info.path)
-        if not info.path or RunInfo.read_if_any(recorded).run != info.run:
-            return None
-        return None if recorded.samefile(self.folder) else recorded
+        roots = [Path(part) for part in info.parts]
+        if not (info.path and self.has_moved):
+            return roots
+        # A folder inside or beside the run's may have been moved with it.
+        moved = []
+        for root in roots:
+            with contextlib.suppress(ValueError):  # It is on another drive.
+                moved.append((self.folder / os.path.relpath(root, info.path)).resolve())
+        return [*filter(os.path.isdir, moved), *roots]
 
     @property
     def last_own_step(self) -> float:
         """The newest step whose shards are this run's. The original of a copy may have gone on."""
         info = self.info
-        is_shared = bool(info.borrowed) or self.original is not None
+        is_shared = bool(info.borrowed or (info.parts and self.has_moved))
         # A run that has diverged has forgotten its step.
         if not is_shared or (info.diverged and not info.committed):
             return math.inf

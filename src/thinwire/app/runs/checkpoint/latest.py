@@ -139,8 +139,11 @@ def find_checkpoint(
             f"{missing} from their run folders here"
         )
     if committed:
-        if run_info.borrowed or StoredRun(run_folder.folder).original:
-            lines.append("it is a copy of a run, whose original may have deleted that step since")
+        if run_info.borrowed or (run_info.parts and StoredRun(run_folder.folder).has_moved):
+            lines.append(
+                "it was moved or copied without its --checkpoint.dir, where its original may have "
+                "deleted that step; if you have the folders rank-… of that step, copy them here"
+            )
         raise ConfigError(
             f"{run_folder.folder}: no checkpoint is complete on the machines of this run, "
             f"though step {committed} was; {'; '.join(lines) or 'no shard is here'}"
