@@ -12,6 +12,7 @@ import socket
 from pathlib import Path
 
 GLOO = "GLOO_SOCKET_IFNAME"
+LOOPBACK = "127.0.0.1"
 #: Reserved for examples, so they have the default route; nothing is sent.
 _ANYWHERE = "192.0.2.1", "2001:db8::1"
 _PRIVATE = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 100.64.0.0/10 169.254.0.0/16 fc00::/7 fe80::/10"
@@ -45,6 +46,17 @@ def get_address(interface: str) -> str | None:
     return next((address for name, address in addresses() if name == interface), None)
 
 
+def make_variables(address: str) -> dict[str, str]:
+    """Return the environment variables that confine gloo and NCCL to an address's interface.
+
+    Their ports have no key, and by default they are open to the machine's network.
+    """
+    name = find_interface(address)
+    if name is None:
+        return {}
+    return {GLOO: name, "NCCL_SOCKET_IFNAME": f"={name}"}  # Without "=", it is a prefix.
+
+
 def address_towards(host: str) -> str | None:
     """Return this machine's address on the route to ``host``, a name or IP address; None if
     unknown."""
@@ -69,7 +81,7 @@ def ports() -> str:
 def outward() -> str:
     """Return the address by which others most likely reach this machine."""
     others = (a for _, a in addresses() if not a.startswith(("127.", "::1", "fe80")))
-    return next(filter(None, [*map(address_towards, _ANYWHERE), *others]), "127.0.0.1")
+    return next(filter(None, [*map(address_towards, _ANYWHERE), *others]), LOOPBACK)
 
 
 def is_private(host: str) -> bool:

@@ -4,6 +4,7 @@ in one."""
 from __future__ import annotations
 
 import contextlib
+import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +12,20 @@ from typing import Any
 
 import torch.distributed as dist
 
+from thinwire.network import interfaces
+
 
 @contextlib.contextmanager
 def process_group() -> Iterator[dist.ProcessGroup]:
     """Provide a default process group inside the block; there must be none yet."""
     with contextlib.ExitStack() as afterwards:
+        # Even a group of one process listens. Later groups may need the user's interface again.
+        for name, value in interfaces.make_variables(interfaces.LOOPBACK).items():
+            if name in os.environ:
+                afterwards.callback(os.environ.update, {name: os.environ[name]})
+            else:
+                afterwards.callback(os.environ.pop, name)
+            os.environ[name] = value
         options: dict[str, Any]
         if hasattr(dist, "HashStore"):
             options = {"store": dist.HashStore()}

@@ -93,3 +93,15 @@ def hosts(folder: Path, *names: str, known: bool = True) -> Iterator[list[Host]]
         finally:
             for host in made:
                 host.end()
+
+
+@contextlib.contextmanager
+def add_network(host: Host) -> Iterator[None]:
+    """Give a machine a second interface, with the address 10.214.0.1."""
+    host.port.run("ip link add inner type bridge")
+    try:
+        host.port.run("ip link set inner up")
+        host.port.run("ip address add 10.214.0.1/24 dev inner")
+        yield
+    finally:
+        host.port.run("ip link delete inner")

@@ -12,7 +12,7 @@ import pytest
 
 import thinwire
 from tests.app import pooled_runs as runs
-from tests.app.launch.hosts import Host, hosts
+from tests.app.launch.hosts import Host, add_network, hosts
 from tests.distributed.pool import Pool
 from tests.forks import command
 
@@ -84,12 +84,12 @@ def test_another_version_is_told_on_both(office: Host, cloud: Host) -> None:
 
 @pytest.mark.long
 def test_a_port_that_does_not_answer_is_told_on_both(office: Host, cloud: Host) -> None:
-    office.port.run("ip link add inner type bridge")
-    office.port.run("ip address add 10.214.0.1/24 dev inner")
-    office.port.run("ip link set inner up")
-    office.start(*LINE, env={"GLOO_SOCKET_IFNAME": "inner"})
-    cloud.start(*LINE)
-    for line in ended(office, cloud, code=2):
+    words = "train", "run.toml", "--address", office.port.address
+    with add_network(office):
+        office.start(*words, "--link.interface=inner")
+        cloud.start(*words)
+        lines = ended(office, cloud, code=2)
+    for line in lines:
         assert line.startswith("thinwire: error: cloud can't reach office at 10.214.0.1 port ")
         assert " of office for 10.213.0.2" in line
 

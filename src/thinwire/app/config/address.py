@@ -83,12 +83,12 @@ def parse_listen(text: str) -> tuple[str, int]:
     return "" if point.host in ("0.0.0.0", "::") else point.host, point.port
 
 
-def find_address(interface: str | None, setting: str = "--link.interface") -> str:
+def find_address(interface: str | None) -> str:
     """Return the address of an interface, or "" for None; raises ConfigError if it is unknown."""
     address = interfaces.get_address(interface) if interface else ""
     if address is None:
         names = ", ".join(dict.fromkeys(name for name, _ in interfaces.addresses()))
-        raise ConfigError(f"{setting} is {interface}, but there are {names}")
+        raise ConfigError(f"--link.interface is {interface}, but there are {names}")
     return address
 
 

@@ -2,16 +2,17 @@
 
 There is no key, so a machine takes no settings, code or files from the coordinator. It only
 compares its own with the coordinator's, and is told its ranks. These exchange their data over gloo.
-A mistake or a loss on one machine ends the command on all.
+Each machine listens at a single address. A mistake or a loss on one ends the command on all.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -36,7 +37,7 @@ from thinwire.network.tls.key import Key
 from thinwire.utils.background import Background
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import blame
-from thinwire.utils.console.words import shell_line, typed
+from thinwire.utils.console.words import listed, shell_line, typed
 
 
 def launch(
@@ -50,7 +51,6 @@ def launch(
     if config.link.ports is not None:
         raise ConfigError("gloo takes any ports; --link.ports is for thinwire start and join")
     find_address(config.link.interface)
-    find_address(os.environ.get(interfaces.GLOO), interfaces.GLOO)
     shared = {
         e.name: typed(value) for e, value in by_name.list_shared(config) if value != e.default
     }
@@ -82,9 +82,9 @@ def _run_agent(
     command: str,
     make_agent: Callable[[sockets.Address, bool], Agent],
 ) -> int:
-    is_first = is_here(point.look_up("--address"))
+    host = _find_own_address(point, config.link.interface)
     try:
-        listener = sockets.listening("", [point.port]) if is_first else None
+        listener = None if host is None else sockets.listening(host, [point.port])
     except OSError as error:
         raise ConfigError(
             f"port {point.port} of this machine can't be used ({sockets.reason(error)}); does the "
@@ -94,13 +94,40 @@ def _run_agent(
     async def serve() -> int:
         if listener is None:
             return await make_agent((point.host, point.port), False).serve()
-        local = make_agent(("127.0.0.1", point.port), True)
+        local = make_agent(listener.getsockname()[:2], True)
         coordinator = Coordinator(config, local, lambda run: NoRestartPolicy(run, offer, command))
         coordinator.listen(listener, Key.public())
         code, _ = await asyncio.gather(local.serve(), coordinator.serve())
         return code
 
     return sockets.run(serve())
+
+
+def _find_own_address(point: MeetingPoint, interface: str | None) -> str | None:
+    """Return the IP address that ``point`` means if it is this machine's. Raises ConfigError."""
+    own = [target[0] for target in point.look_up("--address") if is_here([target])]
+    if not own:
+        return None
+    candidates = _keep_reachable(own)
+    if not candidates:  # On Debian and Ubuntu, a machine's own name stands for 127.0.1.1.
+        candidates = _keep_reachable(address for _, address in interfaces.addresses())
+    if len(candidates) == 1:
+        return candidates[0]
+    named = find_address(interface)
+    if named in candidates:
+        return named
+    # A guess could open the port to another network than the one that the user means.
+    raise ConfigError(
+        f"--address {point.host} does not tell at which address this machine is to listen; write "
+        f"the one by which the others reach it (it has {listed(candidates or ['none'])})"
+    )
+
+
+def _keep_reachable(addresses: Iterable[str]) -> list[str]:
+    """Return the addresses that other machines can dial; those of IPv6 only if there is no IPv4."""
+    parsed = [ipaddress.ip_address(address) for address in dict.fromkeys(addresses)]
+    ipv4 = [str(x) for x in parsed if x.version == 4 and not x.is_loopback]
+    return ipv4 or [str(x) for x in parsed if not (x.is_loopback or x.is_link_local)]
 
 
 class _Job(NamedTuple):
@@ -161,8 +188,16 @@ class _PeerAgent(Agent):
         return f"{name} is {theirs} on {offer['host']} and {ours} on {offer['name']}"
 
     def rank_address(self, reached_at: str) -> str:
-        interface = self.config.link.interface or os.environ.get(interfaces.GLOO)
-        return find_address(interface) or reached_at
+        address = find_address(self.config.link.interface) or reached_at
+        address = address or interfaces.address_towards(self.caller.reached) or ""
+        interface = interfaces.find_interface(address)
+        # gloo can be told only an interface, and would open its ports at another address.
+        if interface is None or interfaces.get_address(interface) != address:
+            raise ConfigError(
+                f"gloo can't listen at {address}, which is not the first address of a network "
+                "interface; use such an --address, or name the interface with --link.interface"
+            )
+        return address
 
     async def handshake(self) -> None:
         try:

@@ -76,6 +76,7 @@ from thinwire.app.train.process_info import ProcessInfo
 from thinwire.app.train.trainer import run_training
 from thinwire.models.files import Files
 from thinwire.models.stored_weights import HAS_OWN_HEAD
+from thinwire.network import interfaces
 from thinwire.utils import devices, optional_kernels
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.details import log_details
@@ -221,6 +222,8 @@ def should_stay_alive(job: Job) -> bool:
 
 
 def _init_local_group(config: Config, job: Job, worker_dir: Path, rank: int) -> None:
+    # These stay set for the later groups of links, replicas and tensor parallelism.
+    os.environ.update(interfaces.make_variables(interfaces.LOOPBACK))
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
     name = workers.TRAINING if job.request is None else workers.REQUEST  # Each needs a new file.
     dist.init_process_group("gloo", f"file://{worker_dir / name}", timeout, config.processes, rank)

@@ -74,10 +74,9 @@ class RankClient:
         if self._uses_gloo:
             # torch's store warns of every machine whose own address has no name.
             os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
-            if name := interfaces.find_interface(host):
-                os.environ[interfaces.GLOO] = name
+            os.environ.update(interfaces.make_variables(host))
             if rank == 0:
-                self._store = self._connect_store(host, 0)
+                self._store = self._serve_store(host)
         ports = get_ports(config.link) or [0]
         self.node = Node(self._key, (relay[0], relay[1]), host, ports, source)
 
@@ -90,11 +89,16 @@ class RankClient:
 
         self._conn: _CoordinatorLink = self.node.run(dial_coordinator())
 
-    def _connect_store(self, host: str, port: int) -> Any:
-        """Connect to torch's store, or serve it at a free port if ``port`` is 0."""
+    def _serve_store(self, host: str) -> Any:
+        """Serve torch's store at a free port of ``host``. By itself, it listens everywhere."""
+        listener = sockets.listening(host, [0])
+        port = listener.getsockname()[1]
+        return self._open_store(host, port, is_master=True, master_listen_fd=listener.detach())
+
+    def _open_store(self, host: str, port: int, **options: Any) -> Any:
         timeout = datetime.timedelta(seconds=self._timeout)
         return dist.TCPStore(  # type: ignore[attr-defined]  # public, but not exported
-            host, port, is_master=not port, timeout=timeout, wait_for_workers=False
+            host, port, timeout=timeout, wait_for_workers=False, **options
         )
 
     def wait_for_group(self) -> list[str]:
@@ -129,7 +133,7 @@ class RankClient:
             timeout=datetime.timedelta(seconds=self._timeout),
             world_size=len(conn.nodes),
             rank=self._position,
-            store=self._store or self._connect_store(conn.nodes[0].host, conn.store),
+            store=self._store or self._open_store(conn.nodes[0].host, conn.store),
         )
 
     async def _can_reach_all(self) -> bool:

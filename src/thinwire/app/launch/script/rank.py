@@ -38,6 +38,7 @@ from thinwire.app.train.place import Roster
 from thinwire.app.train.report.traffic import sum_traffic
 from thinwire.counters import LinkCounters, collect_counters
 from thinwire.network import TransportError
+from thinwire.network import interfaces
 from thinwire.network.tls.group import BACKEND, World, hide_from_dynamo
 from thinwire.utils._torch_internals import NEW_GROUP
 from thinwire.utils.errors import LinkError
@@ -172,6 +173,8 @@ def _set_environment(config: Config, rank: int, scratch: Path) -> None:
         "TORCHELASTIC_ERROR_FILE": scratch / f"error-{rank}.json",
     }
     os.environ.update({name: str(value) for name, value in values.items()})
+    # The script's child processes may create groups of their own, which have no key.
+    os.environ.update(interfaces.make_variables(interfaces.LOOPBACK))
 
 
 def _override_group_backend(world: World, store: SharedStore, guard: ScriptGuard) -> None:
