@@ -6,6 +6,7 @@ import pytest
 
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
+from thinwire.app.data import hub
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.tools.study.grid import Grid, read
 from thinwire.app.tools.study.runner import complete_settings
@@ -161,6 +162,43 @@ def test_plugins_lie_beside_the_study_or_where_they_are_typed(
     (tmp_path / "moved").mkdir()
     moved = grid_of(tmp_path / "moved", 'plugins = ["own.py"]\n' + PLANS)
     assert moved.case(moved.plans[0], 0, None).key == case.key  # wherever the files are
+
+
+def find_key(folder: Path, setting: str) -> str:
+    grid = grid_of(folder, f"[settings]\n{setting}\n[[plan]]")
+    return grid.case(grid.plans[0], 0, None).key
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'data.path="data"',
+        'data.path="data/*/*.txt"',
+        'data.mix=["data:2"]',
+        'data.validation="data"',
+    ],
+)
+def test_a_key_follows_the_content_and_the_names_of_the_data(setting, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in "cats/1.txt", "cats/2.txt", "dogs/3.txt":
+        Path("data", name).parent.mkdir(parents=True, exist_ok=True)
+        Path("data", name).write_text("one")
+    keys = [find_key(tmp_path, setting)]
+    Path("data/cats/2.txt").write_text("two")
+    keys.append(find_key(tmp_path, setting))
+    Path("data/cats/2.txt").rename("data/dogs/2.txt")
+    keys.append(find_key(tmp_path, setting))
+    assert len(set(keys)) == 3
+    Path("data/cats/1.txt").write_text("one")
+    assert find_key(tmp_path, setting) == keys[-1]
+
+
+def test_a_key_follows_a_data_set_on_the_hub(tmp_path, monkeypatch):
+    monkeypatch.setattr(hub, "fetch", lambda name, *_: hub.Fetched(name, tmp_path, ["train.txt"]))
+    (tmp_path / "train.txt").write_text("one")
+    before = find_key(tmp_path, 'data.path="owner/name"')
+    (tmp_path / "train.txt").write_text("two")
+    assert find_key(tmp_path, 'data.path="owner/name"') != before
 
 
 def test_a_plan_that_cannot_be_is_refused_before_anything_runs(tmp_path: Path) -> None:

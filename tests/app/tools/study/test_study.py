@@ -184,6 +184,32 @@ def test_a_run_that_has_taken_no_step_starts_afresh(tmp_path, monkeypatch):
     assert not run.exists()
 
 
+def test_a_study_ends_if_its_data_change_between_two_runs(tmp_path):
+    grid, text = tmp_path / "tiny.toml", tmp_path / "text.txt"
+    grid.write_text(GRID.format(text))
+    text.write_text("before")
+    study = read_options([str(grid)]).grid
+    assert study.case(study.plans[0], 0, None).key
+    text.write_text("after")
+    with pytest.raises(ConfigError, match="the data have changed during the study"):
+        runner.Runner(tmp_path, 1, print).run(study.finals(study.plans[1], None))
+
+
+@pytest.mark.long
+def test_a_study_trains_again_after_its_data_have_changed(tmp_path, monkeypatch, capsys):
+    grid, text = tmp_path / "tiny.toml", Path(text_in(tmp_path))
+    one_run = GRID.format(text).replace("[0.001, 0.01]", "[0.01]").rpartition("[[plan]]")[0]
+    grid.write_text(one_run)
+    monkeypatch.setattr(runner.Runner, "_process", forked)
+    tables = []
+    for content in text.read_text(), text.read_text().swapcase():
+        text.write_text(content)
+        assert study_command.run([str(grid), "--out", str(tmp_path / "out")]) == 0
+        tables.append(capsys.readouterr().out)
+    assert tables[0] != tables[1]
+    assert len({result["data"]["sha256"] for result in load(tmp_path / "out").values()}) == 2
+
+
 def test_a_report_says_if_the_results_have_other_settings(tmp_path, capsys):
     append(tmp_path, {"key": "other", "seed": 0, "failed": "the loss is not finite"})
     words = ["aq-sgd", "--report", "--out", str(tmp_path), "--set", "model.path=mine"]

@@ -25,18 +25,24 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import itertools
 import json
+import os
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from thinwire.app.config import by_name, config, plugins
 from thinwire.app.config.spelling import convert_values, from_text, read_text
+from thinwire.app.data import files as data_files
+from thinwire.app.data import hub
+from thinwire.app.runs import held_out, kept_data
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.words import one_line
+from thinwire.utils.errors import DataError
 from thinwire.utils.spec import nearest
 from thinwire.utils.units import parse_rate
 
@@ -57,6 +63,21 @@ _MOST_CASES = 10_000
 _LARGEST = 1e300
 
 
+def hash_data(data: config.DataConfig) -> str:
+    """Return a digest of the data's files, with their names, which may be classes or splits."""
+    paths = list(kept_data.stamp_files(data))
+    for path in kept_data.list_paths(data):
+        for entry in data_files.parse_path(path):
+            if hub.is_id(entry.place):
+                with contextlib.suppress(DataError):  # The run reports the error.
+                    fetched = hub.fetch(entry.place, entry.spec, path == data.validation_path)
+                    paths += [str(fetched.folder / name) for name in fetched.files]
+    # The files may move together with the study.
+    root = os.path.commonprefix(paths)  # noqa: RUF071  commonpath refuses several drives.
+    digests = sorted((path.removeprefix(root), held_out.hash_files([path])) for path in paths)
+    return hashlib.sha256(json.dumps(digests).encode()).hexdigest()
+
+
 @dataclasses.dataclass(frozen=True)
 class StudyPlan:
     """A plan to compare: its settings, and its number of seeds if that differs from the study's."""
@@ -74,14 +95,31 @@ class StudyCase:
     seed: int
     lr: float | None  # None: that of the settings
     settings: Settings
+    hash_data_once: Callable[[config.DataConfig], str]
+
+    @property
+    def data(self) -> config.DataConfig:
+        """The settings that name the data's files."""
+        return config.DataConfig(
+            path=self.settings.get("data.path"),
+            mix=tuple(self.settings.get("data.mix") or ()),
+            validation=self.settings.get("data.validation", 0),
+        )
+
+    @property
+    def has_changed_data(self) -> bool:
+        """Whether the data are no longer those of the ``key``."""
+        return hash_data(self.data) != self.hash_data_once(self.data)
 
     @property
     def key(self) -> str:
-        """A digest of all settings and of the contents of plugins.
+        """A digest of all settings, and of the contents of plugins and data.
 
-        Runs with the same key give the same losses on the same data.
+        Runs with the same key give the same losses.
         """
         settings = dict(self.settings)
+        if kept_data.list_paths(self.data):  # The built-in text never changes.
+            settings["data"] = self.hash_data_once(self.data)
         if files := settings.pop("plugin", ()):
             with contextlib.suppress(OSError):  # loading the plugins reports the error
                 settings["plugin"] = plugins.hash_plugins(files).hex()
@@ -110,13 +148,17 @@ class Grid:
     target: float | None = None
     deviations: tuple[str, ...] = ()
     not_run: str | None = None
+    #: The keys of all cases are those of the data as the study has first found them.
+    hash_data_once: Callable[[config.DataConfig], str] = dataclasses.field(
+        default_factory=lambda: functools.cache(hash_data), compare=False
+    )
 
     def case(self, plan: StudyPlan, seed: int, lr: float | None) -> StudyCase:
         """Return a single run of a plan."""
         settings = {**_SHARED, **self.settings, **plan.settings, "train.seed": seed}
         if lr is not None:
             settings["train.lr"] = lr
-        return StudyCase(plan, seed, lr, settings)
+        return StudyCase(plan, seed, lr, settings, self.hash_data_once)
 
     def trials(self, plan: StudyPlan) -> list[StudyCase]:
         """Return the runs that choose a plan's learning rate; empty if there is no choice."""

@@ -147,6 +147,8 @@ class Runner:
         resumed = (folder / RUN_FILE).exists() and has_taken_step(folder)
         words = ["train", "--resume", str(folder)]
         if not resumed:
+            if case.has_changed_data:
+                raise ConfigError("the data have changed during the study; start it again")
             shutil.rmtree(folder, ignore_errors=True)
             folder.parent.mkdir(parents=True, exist_ok=True)
             settings = folder.parent / f"{case.key}.toml"
