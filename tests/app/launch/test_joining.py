@@ -80,7 +80,7 @@ def test_a_mistake_is_one_line_where_it_was_made_and_the_run_waits(cluster, tmp_
     (tmp_path / "other.txt").write_text("another text")
     for process, why in (
         (joining("--key=" + "b" * 24), "another key"),
-        (joining(version="0.0.1"), "thinwire is 0.0.1+21 here"),
+        (joining(version="0.0.1"), "thinwire is 0.0.1-"),
         (joining("--data.path=lost.txt"), "there is no lost.txt here"),
         (joining("--data.path=other.txt"), "other.txt differs here"),
     ):

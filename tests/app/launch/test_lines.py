@@ -15,6 +15,7 @@ from tests.app import pooled_runs as runs
 from tests.app.launch.hosts import Host, add_network, hosts
 from tests.distributed.pool import Pool
 from tests.forks import command
+from thinwire.app.launch.agent import versions
 
 LINE = ("train", "run.toml", "--address", "office")
 TINY = """
@@ -68,18 +69,19 @@ def test_a_mistake_on_either_machine_ends_both_with_a_line(office: Host, cloud: 
         assert second == f"thinwire: error: {one.name}: {missing}"
 
 
-def other_version() -> int:
-    thinwire.__version__ = "9"
+def other_code() -> int:
+    edited = versions.identify_own()._replace(digest="e" * 64)
+    versions.identify_own = lambda: edited
     return command(LINE)
 
 
 @pytest.mark.long
-def test_another_version_is_told_on_both(office: Host, cloud: Host) -> None:
+def test_other_code_is_refused_on_both(office: Host, cloud: Host) -> None:
     cloud.start(*LINE)
-    office.run(other_version)
+    office.run(other_code)
     for line in ended(office, cloud, code=2):
-        assert line.startswith("thinwire: error: thinwire is 9+21 on office and ")
-        assert line.endswith(" on cloud; install the same")
+        assert line.startswith(f"thinwire: error: thinwire is {thinwire.__version__}-eeeeeeee+")
+        assert line.endswith(" on cloud; install the same commit on all machines")
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch import rendezvous
+from thinwire.app.launch.agent import versions
 from thinwire.app.launch.rendezvous import Rendezvous
 from thinwire.utils.errors import LinkError
 
@@ -48,6 +49,17 @@ def test_a_rank_ends_for_the_reason_of_another(code, error):
     second.publish_failure("the disk is full", code)
     with pytest.raises(error, match="the disk is full"):
         first.init_group(TIMEOUT)
+
+
+def test_ranks_with_different_code_refuse_each_other(monkeypatch):
+    first = Rendezvous(0, 2, verbose=False)
+    monkeypatch.setattr(versions, "get_versions", lambda: {"thinwire": "0.1.0-eeeeeeee+22"})
+    second = Rendezvous(1, 2, verbose=False)
+    with ThreadPoolExecutor() as pool:
+        meetings = [pool.submit(rank.meet, 20) for rank in (first, second)]
+    for meeting in meetings:
+        with pytest.raises(ConfigError, match=r"eeeeeeee.*install the same commit"):
+            meeting.result()
 
 
 def test_a_start_sees_neither_the_decisions_nor_the_failures_of_the_last_one():

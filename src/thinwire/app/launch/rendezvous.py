@@ -26,6 +26,7 @@ from torch.distributed.distributed_c10d import PrefixStore, init_process_group
 from torch.distributed.rendezvous import rendezvous
 
 from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.agent import versions
 from thinwire.network import interfaces
 from thinwire.utils.background import Background
 from thinwire.utils.console.screen import notify
@@ -69,12 +70,19 @@ class Rendezvous:
         self._joined = False  # Until it has joined, the others wait for this rank.
         store, _, _ = next(rendezvous("env://", rank, world_size))
         self.job_store = PrefixStore(_PREFIX, store)
-        self.job_store.set(f"token/{rank}", secrets.token_hex(8))
+        # The version is part of the token, so that no rank waits for it from an earlier release.
+        self._version = versions.get_versions()["thinwire"]
+        self.job_store.set(f"token/{rank}", f"{secrets.token_hex(8)} {self._version}")
         self._tokens: list[bytes] = []
         self._store = PrefixStore("alone", self.job_store)  # until all tokens are there
 
     def meet(self, timeout: float) -> None:
-        """Wait until all ranks of this start have come. Raises LinkError."""
+        """Wait until all ranks of this start have come.
+
+        Raises:
+            ConfigError: A rank has other code of thinwire.
+            LinkError: A rank does not come.
+        """
 
         def list_missing() -> list[int]:
             missing = self._list_missing(self.job_store, "token")
@@ -90,6 +98,14 @@ class Rendezvous:
         if not self._has_met:
             self._wait(list_missing, timeout, self.verbose)
             self._has_met = True
+            self._check_versions()
+
+    def _check_versions(self) -> None:
+        for rank, token in enumerate(self._tokens):
+            version = token.decode(errors="replace").partition(" ")[2] or "an earlier version"
+            if version != self._version:
+                machine = f"the machine of rank {rank}"
+                raise ConfigError(versions.format_other_version(self._version, version, machine))
 
     def publish_failure(self, text: str, code: int) -> None:
         """Store this rank's failure, which ends the ranks that are waiting for it."""
@@ -97,7 +113,7 @@ class Rendezvous:
             return
         fault = {"text": f"{socket.gethostname()}: {text}"[: _MAX_BYTES // 8], "code": code}
         # The others may never come, and the store may have ended with one of them.
-        with contextlib.suppress(LinkError, RuntimeError):
+        with contextlib.suppress(ConfigError, LinkError, RuntimeError):
             self.meet(_PATIENCE_S)
         with contextlib.suppress(RuntimeError):
             self._store.set(_FAULT, json.dumps(fault))

@@ -24,7 +24,6 @@ from thinwire.network import interfaces
 from thinwire.network.tls.dialling import RunEnded, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address, spawn
-from thinwire.utils import installation
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import Status, full_disk_line, one_line, printable
@@ -155,8 +154,6 @@ class Agent(RpcEndpoint, ABC):
         now = self.environment.read_wall_clock()
         for note in versions.compare_greeting(offer, now, self.format_value_mismatch):
             self.on_say(note)
-        # This is not part of the first message, which every version must understand to be refused.
-        self.send("code", fields=installation.identify_own())
         return offer
 
     def format_value_mismatch(

@@ -18,14 +18,18 @@ if TYPE_CHECKING:
 _CLOCK_S = 60.0
 _MAX_CHARS = 64  # of a version
 #: Raise it when the messages between machines change, since the release number may stay the same.
-_PROTOCOL = 21
+_PROTOCOL = 22
+_REMEDY = "install the same commit on all machines"
 
 
 @functools.cache
 def get_versions() -> dict[str, str]:
-    """Return the installed versions. That of torch may differ, as each gives the golden bytes."""
+    """Return the installed versions. That of torch may differ, as each gives the golden bytes.
+
+    That of thinwire has the digest of its source, since machines with other code may train wrongly.
+    """
     return {
-        "thinwire": f"{thinwire.__version__}+{_PROTOCOL}",
+        "thinwire": f"{thinwire.__version__}-{identify_own().digest[:8]}+{_PROTOCOL}",
         "torch": metadata.version("torch").partition("+")[0],
     }
 
@@ -57,16 +61,19 @@ def compare_greeting(
     Raises:
         MismatchError: The two installations can't work together.
     """
-    for name, ours in get_versions().items():
-        theirs = greeting.get("releases", greeting["versions"])[name]
-        if ours != theirs:
-            difference = format_mismatch(name, ours, theirs, greeting)
-            if name != "torch":
-                raise MismatchError(f"{difference}{format_older(greeting)}; install the same")
-            yield f"note: {difference}; that works if both give the same bytes"
-    warning = format_other_code(Installation.from_json(greeting["code"]), greeting["host"])
-    if warning:
-        yield warning
+    ours = get_versions()
+    theirs = greeting.get("releases", greeting["versions"])
+    if ours["thinwire"] != theirs["thinwire"]:
+        here = ours["thinwire"]
+        there = theirs["thinwire"]
+        if _parse_protocol(there) == _PROTOCOL:  # Then it names its commit in the same form.
+            here += f" ({identify_own()})"
+            there += f" ({Installation.from_json(greeting['code'])})"
+        difference = format_mismatch("thinwire", here, there, greeting)
+        raise MismatchError(f"{difference}{format_older(greeting)}; {_REMEDY}")
+    if ours["torch"] != theirs["torch"]:
+        difference = format_mismatch("torch", ours["torch"], theirs["torch"], greeting)
+        yield f"note: {difference}; that works if both give the same bytes"
     ahead = now - greeting["time"]
     if abs(ahead) > _CLOCK_S:
         yield (
@@ -76,27 +83,15 @@ def compare_greeting(
 
 
 def format_other_version(ours: str, theirs: str, host: str) -> str:
-    """Return the line for a paired machine that has another version of thinwire."""
+    """Return the line for a paired machine, or one under torchrun, with another version of thinwire."""
     order = _parse_protocol(ours) - _parse_protocol(theirs)
     difference = f"thinwire is {ours} here and {printable(theirs[:_MAX_CHARS])} on {host}"
-    return f"{difference}{_format_older(order, 'this machine', host)}; install the same"
+    return f"{difference}{_format_older(order, 'this machine', host)}; {_REMEDY}"
 
 
 def _parse_protocol(version: str) -> int:
     protocol = version.rpartition("+")[2][:_MAX_CHARS]
     return int(protocol) if protocol.isdecimal() else 0
-
-
-def format_other_code(theirs: Installation | None, host: str) -> str:
-    """Return a warning if the machine ``host`` has other code than this one, or else ""."""
-    ours = identify_own()
-    if theirs is None or ours.digest == theirs.digest:
-        return ""
-    older = _format_older(_compare_dates(ours, theirs), "this machine", host)
-    return (
-        f"warning: thinwire's code differs: it is {ours} here, and {theirs} on {host}{older}; "
-        "the run may fail or train wrongly, so install the same commit on all machines"
-    )
 
 
 def format_older(greeting: Mapping[str, Any]) -> str:

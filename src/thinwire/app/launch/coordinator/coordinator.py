@@ -39,7 +39,7 @@ from thinwire.network.tls.key import Key
 from thinwire.network.tls.link import Link
 from thinwire.network.tls.node import QUIET_S
 from thinwire.network.tls.server import TLSServer
-from thinwire.utils.console.words import Status, listed
+from thinwire.utils.console.words import Status
 
 CAUSE_WAIT_S = 2.0  # for the machine on which something went wrong to say so
 _FIRST_BYTES = 1 << 20  # of the first message on a link
@@ -220,7 +220,7 @@ class Coordinator:
         while not isinstance(self.phase, Ended):
             await self._wait_for_tick()
             self._keep_reports()
-            self._announce_remarks()
+            self._announce_stops()
             try:
                 self._enter(self.policy.tick(self.phase))
             except RunOver as over:
@@ -283,20 +283,7 @@ class Coordinator:
         """End the run on all machines, and say how to resume it if that can succeed."""
         remedy = self.policy.format_failure_hint(code) if is_resumable else ""
         log = self.agent.bug_report.format_hint(self.environment.host) if code == 1 else ""
-        raise RunOver(code, f"error: {reason}{self._format_likely_cause()}{log}{remedy}")
-
-    def _format_likely_cause(self) -> str:
-        """Return a clause on the machines with other code, if that may explain a failure."""
-        machines = self.roster.slots.values()
-        hosts = [m.host for m in machines if versions.format_other_code(m.installation, m.host)]
-        failures = [cause for m in machines for cause in (m.attempt.failure, m.exit_cause) if cause]
-        # Signals, a lack of something, and a lost machine are causes enough.
-        is_explained = any(cause.lack or cause.killed or cause.code > 128 for cause in failures)
-        is_lost = any(machine.link.silent > SILENT_S for machine in machines)
-        if not hosts or not failures or is_explained or is_lost:
-            return ""
-        hosts.insert(0, self.environment.host)
-        return f"; a likely cause is that thinwire's code differs on {listed(hosts)}"
+        raise RunOver(code, f"error: {reason}{log}{remedy}")
 
     def dismiss(self, machine: Machine, code: int, reason: str) -> None:
         """End the command of one machine."""
@@ -395,14 +382,8 @@ class Coordinator:
                     self.announce(line, screens)
             machine.reports.clear()
 
-    def _announce_remarks(self) -> None:
-        """Warn of a machine with other code, and tell the others why one stops the run."""
-        for machine in self.roster.records:
-            if machine.installation and self.is_news(machine, "code"):
-                warning = versions.format_other_code(machine.installation, machine.host)
-                if warning:  # That machine warns by itself.
-                    LOG.info("%s", warning)
-                    self.agent.on_say(warning)
+    def _announce_stops(self) -> None:
+        """Tell the other machines why one stops the run."""
         for slot, machine in self.roster.slots.items():
             is_remote = not self.roster.is_local(machine)
             if is_remote and machine.stop_signal and self.is_news(machine, "stop"):

@@ -21,7 +21,6 @@ from thinwire.network.tls.sockets import is_loopback, spawn
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console, shows_status_lines
 from thinwire.utils.console.words import Status, printable
-from thinwire.utils.installation import Installation
 from thinwire.utils.json_records import parse_record
 from thinwire.utils.units import bytes_text
 
@@ -191,7 +190,6 @@ class Machine(Peer):
         self.host = ""
         self.id = ""
         self.device = ""
-        self.installation: Installation | None = None
         self.shards: set[ShardId] = set()
         self.last_slot = 0
         self.lack = ""
@@ -244,9 +242,6 @@ class Machine(Peer):
     def on_machine(self, host: str) -> dict[str, Any]:
         self.host = printable(host)[:64] or "a machine"
         return {**self._greet(self), "name": self.host}
-
-    def on_code(self, fields: Any) -> None:
-        self.installation = Installation.from_json(fields)
 
     def on_staying(self) -> None:
         self.stays = True

@@ -37,8 +37,7 @@ from thinwire.app.train.checkpoint.stop import Stop
 from thinwire.app.train.place import Roster
 from thinwire.app.train.report.traffic import sum_traffic
 from thinwire.counters import LinkCounters, collect_counters
-from thinwire.network import TransportError
-from thinwire.network import interfaces
+from thinwire.network import TransportError, interfaces
 from thinwire.network.tls.group import BACKEND, World, hide_from_dynamo
 from thinwire.utils._torch_internals import NEW_GROUP
 from thinwire.utils.errors import LinkError
