@@ -16,7 +16,6 @@ from tests.blocks import ROOT
 from thinwire.app.cli import main, start_join
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
-from thinwire.app.export import export
 from thinwire.app.launch.coordinator.totals import TrafficTotals
 from thinwire.app.launch.script import checks, closing
 from thinwire.app.launch.transfer.copies import CheckpointCopy
@@ -137,12 +136,6 @@ def test_the_folders_of_copies_keep_the_users_files(tmp_path):
     for folder in tmp_path.glob("rank-*"):
         shutil.rmtree(folder)
     assert content(tmp_path) == files
-
-
-def test_only_the_shards_and_configuration_of_a_whole_model_are_outdated(tmp_path):
-    own = ["config.json", "model.safetensors.index.json", "model-00001-of-00002.safetensors"]
-    others = ["model-best.safetensors", "model.safetensors.bak", "word_counts.json", "a.model"]
-    assert [name for name in own + others if export._is_outdated(tmp_path, "hf", name)] == own
 
 
 @pytest.mark.parametrize(

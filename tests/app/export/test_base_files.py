@@ -15,6 +15,8 @@ import pytest
 import transformers
 
 from tests import hubs
+from tests.app.export.exported_runs import export, train_on_chats
+from tests.app.export.gguf_runs import save_base
 from tests.app.tasks.pretrained.test_adapters import CLASSES, Run, base
 from tests.models import saved
 from thinwire.app.config.config import ConfigError
@@ -84,7 +86,7 @@ def test_an_adapter_names_the_revision_of_its_base(tmp_path):
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
     """The repository me/tuned on a mock of the hub."""
-    state = SimpleNamespace(files={}, commits=0, is_writable=True)
+    state = SimpleNamespace(files={}, commits=0, is_writable=True, is_private=True)
 
     class Hub(BaseHTTPRequestHandler):
         def answer(self, body: Any, status: int = 200) -> None:
@@ -94,7 +96,8 @@ def hub(tmp_path, monkeypatch):
 
         def do_GET(self) -> None:
             tree = [{"type": "file", "path": name, "size": 1, "oid": "0"} for name in state.files]
-            self.answer(tree if "/tree/" in self.path else {"id": "me/tuned"})
+            info = {"id": "me/tuned", "private": state.is_private}
+            self.answer(tree if "/tree/" in self.path else info)
 
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
@@ -121,6 +124,28 @@ def test_a_token_that_may_only_read_is_refused_before_training(hub):
     hub.is_writable = False
     with pytest.raises(ConfigError, match="a token that may write"):
         publish.check_push_access("me/tuned")
+
+
+def test_a_repository_that_became_public_during_the_run_gets_no_system_prompt(tmp_path, hub):
+    publish.check_push_access("me/tuned", "Be brief.")
+    hub.is_private = False
+    publish.check_push_access("me/tuned", "")
+    with pytest.raises(ConfigError, match=r'is public.* system prompt "Be brief\."'):
+        publish.push_to_hub(tmp_path, "me/tuned", "Be brief.")
+    assert not hub.commits
+
+
+@pytest.mark.long
+def test_an_export_with_a_system_prompt_is_pushed_only_to_a_private_repository(tmp_path, hub):
+    save_base(tmp_path, max_position_embeddings=512)
+    run = train_on_chats(tmp_path, system="Be brief.")
+    hub.is_private = False
+    with pytest.raises(ConfigError, match="Be brief"):
+        export(run, "gguf", "--push=me/tuned")
+    assert not hub.commits
+    hub.is_private = True
+    export(run, "adapter", "--push=me/tuned")
+    assert b"Be brief." in hub.files["thinwire_chat.json"]
 
 
 @pytest.mark.long_except("adapter")

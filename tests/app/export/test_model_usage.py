@@ -1,14 +1,21 @@
 """The code of a model card runs the trained model, and an export says how it is to be asked."""
 
 import re
+import shlex
+from pathlib import Path
 
 import pytest
 import torch
 import transformers
+from huggingface_hub import ModelCard
+from markdown_it import MarkdownIt
 
 from tests.app.export.exported_runs import export, train_on_chats
 from tests.app.export.gguf_runs import Run, save_base
 from tests.models import todays
+from thinwire.app.cli import main
+from thinwire.app.config import by_name
+from thinwire.app.export import model_usage, publish
 from thinwire.app.export.model_usage import describe_usage
 from thinwire.app.runs.run_exports import read_card_metadata
 
@@ -52,6 +59,41 @@ def test_the_code_for_plain_texts_runs(kind, form, tmp_path, monkeypatch):
     run = Run(tmp_path, f"--model.kind={kind}", "--lora.rank=2")
     out = run.export(form)
     execute(describe_usage(run.config, run.folder, form, out).markdown, out, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    "text", ["<img src=a>", "![a](b) *c* _d_ &amp;", "a\r```\r<b>\r```", "`` <b> `", "a\n# b\n---"]
+)
+def test_a_card_shows_the_texts_of_users_as_text(text, tmp_path):
+    def list_markup(text):
+        settings = {"model.kind": "causal-lm", "model.path": f"/{text}", "train.dpo": True}
+        settings |= {"lora.rank": 2, "lora.alpha": 2.0, "lora.adapter": f"/{text}"}
+        config = by_name.build(settings | {"pipeline.stages": 1, "train.optimizer": text})
+        usage = model_usage._fence(text, "text")
+        publish.write_model_card(config, "adapter", 1, tmp_path, {"file": text}, usage, text)
+        assert ModelCard.load(tmp_path / "README.md").data["file"] == text
+        page = MarkdownIt().render((tmp_path / "README.md").read_bytes().decode())
+        return re.findall("<.*?>", page)
+
+    assert list_markup(text) == list_markup("plain")
+
+
+def test_the_card_of_an_adapter_for_a_quantized_base_leads_to_the_merge(
+    tmp_path, monkeypatch, capsys
+):
+    save_base(tmp_path, max_position_embeddings=512)
+    run = train_on_chats(tmp_path, "--model.dtype=int8")
+    monkeypatch.chdir(tmp_path)
+    card = (export(run, "adapter") / "README.md").read_text()
+    command = re.search("^thinwire (.*)$", card, re.MULTILINE)[1]
+    assert main(shlex.split(command.replace("RUN", "run"))) == 0
+    model = execute(card, tmp_path, monkeypatch)["model"]
+    assert read_card_metadata(Path(model.name_or_path))["merged_into"] == "int8"
+    capsys.readouterr()
+    card = (export(run, "gguf-adapter") / "README.md").read_text()
+    for shown in (card, capsys.readouterr().out):
+        assert "--to gguf" in shown
+        assert "--lora" not in shown
 
 
 def test_a_gguf_export_names_its_file_and_has_the_system_prompt(tmp_path, capsys):

@@ -81,12 +81,12 @@ def changed_base(tmp_path):
 
 
 @pytest.mark.long
-def test_a_moved_run_that_is_made_longer_renews_its_adapter_and_keeps_other_files(run, trained):
+def test_a_moved_run_that_is_made_longer_renews_its_adapter_and_keeps_the_earlier_one(run, trained):
     (run / "adapter/notes.txt").write_text("mine")
-    resume(run, "--steps=6")
+    shown = resume(run, "--steps=6").stdout
+    assert "the earlier export is kept in adapter-before-6-steps" in shown
     assert step_in(run / "adapter", run) == summary_of(run)["best_step"] == 6
-    assert (run / "adapter/notes.txt").read_text() == "mine"
-    assert len([*run.rglob("adapter_model.safetensors")]) == 1
+    assert (run / "adapter-before-6-steps/notes.txt").read_text() == "mine"
     assert step_in(trained / "run/adapter", trained / "run") == 4
 
 
@@ -182,6 +182,7 @@ def test_moved_data_is_named_with_the_option_that_finds_it(run, trained):
 
 @pytest.mark.long
 def test_an_adapter_behind_a_link_is_renewed_where_it_lies(run, tmp_path):
+    note(run, path=str(run))
     (run / "adapter").rename(tmp_path / "served")
     (run / "adapter").symlink_to("../served")
     (tmp_path / "served/adapter_model.safetensors").unlink()
@@ -190,12 +191,14 @@ def test_an_adapter_behind_a_link_is_renewed_where_it_lies(run, tmp_path):
     assert step_in(tmp_path / "served", run) == 4
 
 
-def test_a_renewed_adapter_keeps_files_that_are_named_like_those_of_a_model(run):
-    names = ["adapter_model.safetensors.bak", "model.safetensors", "config.json", "my_vocab.txt"]
-    for name in names:
-        (run / "adapter" / name).write_text("{}")
-    export_local_copy(resuming.load_to_resume(run, {}, None), run)
-    assert [name for name in names if not (run / "adapter" / name).exists()] == []
+@pytest.mark.parametrize(
+    ("exported_step", "place"), [(0, "adapter-before-4-steps"), (4, "adapter")]
+)
+def test_the_edits_of_a_card_outlast_the_closing_export(run, exported_step, place):
+    with (run / "adapter/README.md").open("a") as card:
+        card.write("My notes.")
+    export_local_copy(resuming.load_to_resume(run, {}, None), run, exported_step)
+    assert (run / place / "README.md").read_text().endswith("My notes.")
 
 
 def test_a_folder_that_is_no_export_of_the_run_is_never_replaced(run):

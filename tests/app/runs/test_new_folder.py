@@ -1,4 +1,4 @@
-"""An export that replaces another never loses the files that a user has put there."""
+"""An export that replaces another never loses the files that a user has edited or put there."""
 
 import os
 import signal
@@ -37,38 +37,26 @@ def replace(out, renames=None):
 
     if renames is not None:
         Path.rename = rename_or_die
-    with new_folder.atomic_folder(out, lambda name: name.endswith(".bin")) as temporary:
+    _, keep_as = new_folder.list_kept_folders(out, "-old")
+    with new_folder.atomic_folder(out, keep_as) as temporary:
         fill(temporary, {"new.bin": "new"})
 
 
-@pytest.mark.long_except("1-False")
-@pytest.mark.parametrize("is_link", [False, True])
-@pytest.mark.parametrize("renames", [0, 1, 2])
-def test_a_killed_replacement_leaves_one_whole_folder(tmp_path, renames, is_link):
-    out = tmp_path / "disk/adapter"
-    fill(out, OWN | {"old.bin": "old"})
-    if is_link:
-        (tmp_path / "link").symlink_to(out)
-        out = tmp_path / "link"
-    with forks.Fork(partial(replace, out, renames), tmp_path) as process:
+@pytest.mark.long_except("1")
+@pytest.mark.parametrize("renames", [0, 1])
+def test_a_killed_replacement_leaves_the_earlier_folder_whole(tmp_path, renames):
+    fill(tmp_path / "adapter", OWN)
+    with forks.Fork(partial(replace, tmp_path / "adapter", renames), tmp_path) as process:
         assert process.wait(100) == -signal.SIGKILL
-    new_folder.discard_temporary(out)
-    assert content(out) == OWN | ({"new.bin": "new"} if renames == 2 else {"old.bin": "old"})
-    assert [path.name for path in (tmp_path / "disk").iterdir()] == ["adapter"]
+    assert content(tmp_path / ("adapter-old" if renames else "adapter")) == OWN
 
 
-def test_a_subfolder_that_is_written_anew_keeps_the_users_files(tmp_path):
-    fill(tmp_path / "adapter", {"templates/tools.jinja": "old", "templates/own.jinja": "mine"})
-    with new_folder.atomic_folder(tmp_path / "adapter", lambda name: False) as temporary:
-        fill(temporary, {"templates/tools.jinja": "new"})
-    assert content(tmp_path / "adapter/templates") == {"tools.jinja": "new", "own.jinja": "mine"}
-
-
-def test_a_disk_without_hard_links_keeps_the_users_files_too(tmp_path, monkeypatch):
-    def refuse(*paths, **options):
-        raise PermissionError
-
-    monkeypatch.setattr(os, "link", refuse)
-    fill(tmp_path / "adapter", OWN | {"old.bin": "old"})
-    replace(tmp_path / "adapter")
-    assert content(tmp_path) == {f"adapter/{k}": x for k, x in (OWN | {"new.bin": "new"}).items()}
+def test_no_earlier_folder_is_overwritten_and_a_link_leads_to_the_new_one(tmp_path):
+    fill(tmp_path / "disk/adapter", OWN)
+    link = tmp_path / "link"
+    link.symlink_to("disk/adapter")
+    replace(link)
+    (link / "new.bin").write_text("edited")
+    replace(link)
+    kept, _ = new_folder.list_kept_folders(link, "-old")
+    assert [*map(content, [*kept, link])] == [OWN, {"new.bin": "edited"}, {"new.bin": "new"}]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import os
 import re
@@ -35,14 +34,14 @@ from thinwire.app.runs import inference_settings, out_folder, result, stored_set
 from thinwire.app.runs.checkpoint import checkpoint_part, copied
 from thinwire.app.runs.checkpoint.latest import find_checkpoint
 from thinwire.app.runs.checkpoint.weights import MODEL_FILE
-from thinwire.app.runs.new_folder import atomic_folder, recover_replacement
+from thinwire.app.runs.new_folder import atomic_folder, list_kept_folders
 from thinwire.app.runs.run_exports import read_card_metadata
 from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.base import INITIAL_PREFIX
 from thinwire.app.tasks.pretrained.base_model import provenance
-from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.app.tasks.pretrained.chats.chat_setup import find_system_prompt, load_chat_setup
 from thinwire.app.train.checkpoint import base_model, resume
 from thinwire.app.train.place import RankPlace
 from thinwire.app.train.report import loggers
@@ -51,15 +50,12 @@ from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, wr
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import NoSpaceError, blame
 from thinwire.utils.console.screen import console, say, say_detail, waiting
-from thinwire.utils.console.words import printable, shell_line
+from thinwire.utils.console.words import shell_line
+from thinwire.utils.disk import close_folder
 from thinwire.utils.signals import clean_up_on_signal
 
 _CHUNK_BYTES = 2**23  # of a file that one rank sends to another
 _MERGED = "merged"  # the folder in which llama.cpp's converter finds a model
-_SHOWN_CHARACTERS = 100  # of a system prompt
-_WHOLE_MODEL_FILE = re.compile(
-    r"config\.json|model\.safetensors(\.index\.json)?|model-\d{5}-of-\d{5}\.safetensors"
-)
 
 
 def export_run(
@@ -89,7 +85,8 @@ def export_run(
         dtype = gguf.shorten_type(dtype or "f16")
         pretrained.check_gguf_exportable(config, form, folder, dtype)
     shards = result.find_shards(folder, step)
-    check_destinations(config)
+    has_prompt = config.push is not None and KINDS[config.model.kind] == CAUSAL
+    check_destinations(config, system=find_system_prompt(config, folder) if has_prompt else None)
     saved_step = shards[0].manifest["step"]
     _write_export(
         config, folder, lambda _: open_weights(shards), saved_step, form, out, dtype, as_held
@@ -128,15 +125,17 @@ def _check_dtype(dtype: str, form: str) -> None:
         )
 
 
-def check_destinations(config: Config, folder: Path | None = None) -> None:
+def check_destinations(
+    config: Config, folder: Path | None = None, system: str | None = None
+) -> None:
     """Raise ConfigError if ``--log``, ``--export-to`` or ``--push`` would fail later in a run.
 
-    The run in ``folder`` may replace its own earlier export.
+    The run in ``folder`` may replace its own earlier export. ``system`` is the system prompt that
+    its chats share, if they have been read.
     """
     loggers.parse_logger_names(config)
     if config.export_to is not None:
         out = Path(config.export_to).absolute()
-        recover_replacement(out)
         is_taken = os.path.lexists(out) and not (folder and _is_export_of_run(out, folder))
         if is_taken or Path(config.out or "runs").absolute().is_relative_to(out):
             raise ConfigError(
@@ -146,7 +145,8 @@ def check_destinations(config: Config, folder: Path | None = None) -> None:
         if not parent.is_dir() or not os.access(parent, os.W_OK):
             raise ConfigError(f"--export-to {config.export_to}: can't make a folder in {parent}")
     if config.push is not None:
-        publish.check_push_access(config.push)
+        recorded = RunInfo.read_if_any(folder).system if folder else None
+        publish.check_push_access(config.push, system or recorded or config.data.system or "")
 
 
 def _is_export_of_run(out: Path, folder: Path) -> bool:
@@ -220,7 +220,7 @@ def export_local_copy(config: Config, folder: Path, exported_step: int = 0) -> N
     """Write the model of a complete run to ``export_to``, from the shards on this machine.
 
     The adapter of ``exported_step`` has been written already, and a program may be reading it. If
-    that is the result, only its model card is renewed.
+    that is the result, only its model card is completed.
     """
     shards = result.find_shards(folder)
     step = shards[0].manifest["step"]
@@ -238,16 +238,16 @@ def _write_final_export(
     full_form = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
     form = "adapter" if config.lora.rank else full_form
     out = Path(str(config.export_to))
-    recover_replacement(out)
     local_config = inference_settings.load_to_evaluate(
-        folder, {"push": config.push, "json": config.json}
+        folder, {"push": config.push, "json": config.json, "plugin": config.plugin}
     )
     if os.path.lexists(out) and not _is_export_of_run(out, folder):  # It was made during the run.
         raise ConfigError(f"--export-to {out} is taken; move that folder away")
     try:
         if is_written:
             with blame(f"--export-to {out}", OSError):
-                usage = _write_card(local_config, folder, form, step, out)
+                publish.complete_model_card(out, result.read_explanation(folder, step), config.push)
+            usage = model_usage.describe_usage(local_config, folder, form, out)
             _announce_export(local_config, folder, to_layout(fetch(out)), usage, step, form, out)
         else:
             _write_export(local_config, folder, fetch, step, form, out)
@@ -283,7 +283,8 @@ def _receive_shards(shards: Mapping[int, tuple[int, int]], step: int, parent: Pa
     with Bar("collecting the weights", sum(size for _, size in shards.values())) as bar:
         for writer, (sender, size) in shards.items():
             folder = checkpoint_part.rank_folder(parent, int(writer)) / name
-            folder.mkdir(parents=True)
+            checkpoint_part.create_rank_folder(folder.parent)
+            folder.mkdir()
             with (folder / MODEL_FILE).open("wb") as file:
                 for _ in range(0, size, _CHUNK_BYTES):
                     bar.advance(file.write(ranks.receive_bytes(sender)))
@@ -309,9 +310,11 @@ def _write_export(
     held_type = config.model.dtype if is_merged and as_held and is_quantized else None
     if is_merged or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
-    replaces = functools.partial(_is_outdated, out, form)
+    if out.resolve().is_relative_to(folder.resolve()):
+        close_folder(folder)  # Earlier releases have left it open.
+    _, keep_as = _list_earlier_exports(out, folder)
     with (
-        atomic_folder(out, replaces if _is_export_of_run(out, folder) else None) as temporary,
+        atomic_folder(out, keep_as if _is_export_of_run(out, folder) else None) as temporary,
         clean_up_on_signal(lambda: shutil.rmtree(temporary, ignore_errors=True)),
         waiting(console(config.json), "writing the model …"),
     ):
@@ -323,6 +326,11 @@ def _write_export(
         shutil.rmtree(scratch)
         usage = _write_card(config, folder, form, step, temporary, held_type)
     _announce_export(config, folder, layout, usage, step, form, out, held_type)
+
+
+def _list_earlier_exports(out: Path, folder: Path) -> tuple[list[Path], Path]:
+    """Return the exports that this training has replaced in ``out``, and the path for the next."""
+    return list_kept_folders(out, f"-before-{RunInfo.read_if_any(folder).steps}-steps")
 
 
 def _write_card(
@@ -363,30 +371,26 @@ def _announce_export(
     held = f", with the base as held in {held_type}" if held_type else ""
     short = f"{kind} of step {step}{held}: {out}"
     say_detail(screen, f"step {step} of {folder}: {content}{held}, in {out}", short)
+    earlier, _ = _list_earlier_exports(out, folder)
+    if earlier:
+        say(screen, f"the earlier export is kept in {earlier[-1]}")
     _warn_of_lossy_links(config)
-    if config.push is not None:
-        say(screen, f"uploaded to {publish.push_to_hub(out, config.push)}")
     system = usage.setup.system
+    if config.push is not None:
+        say(screen, f"uploaded to {publish.push_to_hub(out, config.push, system)}")
     if usage.adds_system:
-        say(screen, f"it has the system prompt of its training built in: {_shorten(system)}")
+        say(screen, f"it has the system prompt of its training built in: {publish.shorten(system)}")
     elif system:
-        say(screen, f"ask it with the system prompt of its training: {_shorten(system)}")
-    if form in gguf.FORMS:
+        say(screen, f"ask it with the system prompt of its training: {publish.shorten(system)}")
+    if form == gguf.ADAPTER and config.model.dtype in QUANTIZED:
+        command = shell_line("thinwire", "export", str(folder), "--to", gguf.MERGED)
+        reason = model_usage.describe_quantized_base(config)
+        say(screen, f"{reason}; for the validated model, run: {command}")
+    elif form in gguf.FORMS:
         _print_gguf_commands(screen, form, folder, out, usage.setup.max_pixels is not None)
         if pretrained.needs_projector(config):
             say(console(True), f"note: {projector.describe_projector(out)}")
             say(screen, f"for images, run: {model_usage.format_image_command(form, out, out)}")
-
-
-def _is_outdated(out: Path, form: str, name: str) -> bool:
-    """Return whether a file of the export in ``out`` must go, even if no new one has its name.
-
-    Only the files of a whole model must, since they may be sharded differently, or give way to an
-    adapter. An adapter's own files and the tokenizer's keep their names throughout a run.
-    """
-    if form == "adapter" and (out / "adapter_config.json").exists():
-        return False  # A whole model beside an adapter is its base, or the user's own merge.
-    return _WHOLE_MODEL_FILE.fullmatch(name) is not None
 
 
 def _write_files(
@@ -455,13 +459,6 @@ def _add_projector(config: Config, form: str, scratch: Path) -> None:
         for note in projector.write_projector(weights, config.model.files, scratch, export):
             say(console(True), f"note: {note}")
     projector.add_modelfile_comment(export, model_usage.format_image_command(form, export, Path()))
-
-
-def _shorten(prompt: str) -> str:
-    line = printable(prompt)
-    if len(line) <= _SHOWN_CHARACTERS:
-        return line
-    return f"{line[:_SHOWN_CHARACTERS]}… (its README.md has the rest)"
 
 
 def _warn_of_lossy_links(config: Config) -> None:

@@ -6,7 +6,15 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from thinwire.app.config.config import CAUSAL, IMAGE_CLASSIFIER, KINDS, PRETRAINED, SEQ2SEQ, Config
+from thinwire.app.config.config import (
+    CAUSAL,
+    IMAGE_CLASSIFIER,
+    KINDS,
+    PRETRAINED,
+    QUANTIZED,
+    SEQ2SEQ,
+    Config,
+)
 from thinwire.app.export import gguf
 from thinwire.app.export.gguf import projector
 from thinwire.app.export.gguf.server_defaults import can_pin_system_prompt
@@ -37,6 +45,7 @@ rgba = image.convert("RGBA")  # As in training, transparency becomes white.
 image = Image.new("RGB", rgba.size, "white")
 image.paste(rgba, mask=rgba)
 """
+_MERGED = "merged"  # the folder to which the card of a quantized run's adapter leads
 _IMPORT_PILLOW = "from PIL import Image, ImageOps"
 
 
@@ -62,7 +71,18 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
         setup = load_chat_setup(config, folder, tokenizer)
         adds_system = form == gguf.MERGED and can_pin_system_prompt(tokenizer.hf, setup.system)
     paragraphs = []
-    if form in gguf.FORMS:
+    needs_merge = form in ("adapter", gguf.ADAPTER) and config.model.dtype in QUANTIZED
+    if needs_merge:
+        merged_form = "hf" if form == "adapter" else gguf.MERGED
+        paragraphs.append(
+            f"Use a merged export, since {describe_quantized_base(config)}. This writes "
+            "the validated model:"
+        )
+        paragraphs.append(_fence(f"thinwire export RUN --to {merged_form} --out {_MERGED}", "sh"))
+        if form == "adapter":
+            code = "\n".join(_write_code(config, folder, "hf", setup, f'folder = "{_MERGED}"'))
+            paragraphs.append(_fence(code, "python"))
+    elif form in gguf.FORMS:
         commands = [format_server_command(form, export, Path())]
         if form == gguf.MERGED:
             commands.append(f"ollama create tuned -f {gguf.MODELFILE}")
@@ -75,13 +95,27 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
             code = f'{_IMPORT_PILLOW}\n\n{_OPEN_IMAGE}image.save("converted.png")'
             paragraphs.append(_fence(code, "python"))
     elif form in ("hf", "adapter") and not (export / SHRUNK).exists():
-        paragraphs.append(_fence("\n".join(_write_code(config, folder, form, setup)), "python"))
+        code = "\n".join(_write_code(config, folder, form, setup, format_folder_line(config.push)))
+        paragraphs.append(_fence(code, "python"))
         if setup.max_pixels:
             paragraphs.append("Most processors need torchvision: `pip install pillow torchvision`.")
     if setup.system:
         paragraphs.append("The model was trained with this system prompt, so begin chats with it:")
         paragraphs.append(_fence(setup.system, "text"))
     return Usage("\n\n".join(["## Usage", *paragraphs]) if paragraphs else "", setup, adds_system)
+
+
+def describe_quantized_base(config: Config) -> str:
+    """Return why the adapter of a quantized run is not enough for another program."""
+    return (
+        f"this adapter was trained on the base quantized to {config.model.dtype}, and is another "
+        "model on any other weights"
+    )
+
+
+def format_folder_line(repository: str | None) -> str:
+    """Return the line of a card's code that names the export, which is pushed to ``repository``."""
+    return f'folder = "{repository or "."}"  # the folder of this file, or its id on the hub'
 
 
 def format_image_command(form: str, export: Path, shown: Path) -> str:
@@ -102,10 +136,12 @@ def format_server_command(form: str, export: Path, shown: Path) -> str:
     return shell_line(*words)
 
 
-def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> list[str]:
-    """Return the lines of a program that loads an export, and prints what it makes of an input."""
+def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup, place: str) -> list[str]:
+    """Return the lines of a program that loads an export, and prints what it makes of an input.
+
+    ``place`` is the line that defines ``folder``.
+    """
     kind = KINDS[config.model.kind]
-    place = f'folder = "{config.push or "."}"  # the folder of this file, or its id on the hub'
     if kind not in (CAUSAL, SEQ2SEQ):
         sample = "image.png" if kind == IMAGE_CLASSIFIER else "Hello!"
         return [
@@ -189,5 +225,6 @@ def _write_image_inputs(setup: ChatSetup) -> list[str]:
 
 def _fence(text: str, language: str) -> str:
     """Return a code block of Markdown, whose fence is longer than any inside it."""
-    fence = "`" * max([2, *map(len, re.findall(r"^ *(`+)", text, re.MULTILINE))]) + "`"
+    lines = "\n".join(text.splitlines())  # In Markdown, a carriage return ends a line too.
+    fence = "`" * max([2, *map(len, re.findall(r"^\s*(`+)", lines, re.MULTILINE))]) + "`"
     return f"{fence}{language}\n{text}\n{fence}"

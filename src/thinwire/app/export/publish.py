@@ -13,7 +13,8 @@ from typing import Any
 from thinwire.app.config.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.app.config.plans import forward_text
 from thinwire.app.export import gguf
-from thinwire.app.export.model_usage import PIPELINE_TAGS
+from thinwire.app.export.model_usage import PIPELINE_TAGS, format_folder_line
+from thinwire.app.runs.run_exports import CARD
 from thinwire.app.tasks.pretrained.base_model.base_files import PROCESSOR_FILES, matches_any
 from thinwire.app.tasks.registry import task_of
 from thinwire.models.files import INDEX, SHRUNK, WHOLE, Files
@@ -22,6 +23,9 @@ from thinwire.utils.console.words import one_line, printable
 _REPO_ID = r"\w[\w.-]*/\w[\w.-]*"
 _ADAPTER = "adapter_config.json"
 _BASE = "base_model_name_or_path"
+_SHOWN_CHARACTERS = 100  # of a system prompt
+#: What Markdown may read as markup or as a link. An underscore inside a word is neither.
+_MARKUP = re.compile(r"[\\`*\[\]<>&~$#]|(?<![^\W_])_|_(?![^\W_])|(?<=www)\.|:(?=//)")
 #: The files of a repository that would be read as a part of its model.
 MODEL_PATTERNS = (
     *("model*.safetensors*", "pytorch_model*.bin*", "adapter_model.*", SHRUNK),
@@ -55,6 +59,7 @@ def write_model_card(
         tags.append("dpo")
     if form in gguf.FORMS:
         tags.append("gguf")
+    optimizer = _format_code(train.optimizer)
     # Entries of ``head`` and ``facts`` whose value is false are left out.
     head = {
         "base_model": base,
@@ -66,22 +71,52 @@ def write_model_card(
     }
     facts = {
         "Method": train.dpo and _describe_dpo(config),
-        "Validation": validation,
+        "Validation": _escape(validation),
         "Steps": f"{step} of {train.batch} {task_of(config).sample_noun}s",
         "Images": max_pixels and f"limited to about {max_pixels:,} pixels each",
-        "Optimizer": f"`{train.optimizer}`, learning rate {train.lr:g}, {train.schedule}",
+        "Optimizer": f"{optimizer}, learning rate {train.lr:g}, {train.schedule}",
         "LoRA": lora.rank and f"rank {lora.rank}, alpha {lora.alpha:g}, on {config.model.dtype}",
         "Shrunk": is_shrunk and "`thinwire.load(folder, 0, 1)` reads it",
         "Links": config.num_stages > 1
-        and f"`{forward_text(config.plan)}`, `{config.plan.backward}`",
+        and f"{_format_code(forward_text(config.plan))}, {_format_code(config.plan.backward)}",
     }
-    title = base or Path(config.model.path or config.model.kind).name
-    lines = ["---", *(f"{name}: {json.dumps(value)}" for name, value in head.items() if value)]
+    title = _escape(base or Path(config.model.path or config.model.kind).name)
+    lines = ["---", *(f"{name}: {_format_yaml(value)}" for name, value in head.items() if value)]
     lines += ["---", "", f"# {title}, trained with thinwire", ""]
     lines += [f"* {name}: {value}" for name, value in facts.items() if value]
     if usage:
         lines += ["", usage]
-    (folder / "README.md").write_bytes("\n".join([*lines, ""]).encode())
+    (folder / CARD).write_bytes("\n".join([*lines, ""]).encode(errors="backslashreplace"))
+
+
+def complete_model_card(folder: Path, validation: str, repository: str | None) -> None:
+    """Add what a card lacks that was written before its run ended, and keep the user's edits."""
+    card = (folder / CARD).read_bytes()
+    if validation:
+        line = f"\n* Validation: {_escape(validation)}".encode()
+        card = card.replace(b"\n* Steps: ", line + b"\n* Steps: ", 1)
+    card = card.replace(format_folder_line(None).encode(), format_folder_line(repository).encode())
+    (folder / CARD).write_bytes(card)
+
+
+def _escape(text: str) -> str:
+    """Return Markdown that shows a text as it is, within one line."""
+    return _MARKUP.sub(r"\\\g<0>", printable(text))
+
+
+def _format_code(text: str) -> str:
+    """Return inline code of Markdown, whose delimiter is longer than any inside it."""
+    if "`" not in text:
+        return f"`{printable(text)}`"
+    delimiter = max(re.findall("`+", text)) + "`"
+    return f"{delimiter} {printable(text)} {delimiter}"
+
+
+def _format_yaml(value: Any) -> str:
+    """Return a value of the card's header, which some viewers take for Markdown too."""
+    if not isinstance(value, str):
+        return json.dumps(value)
+    return re.sub(r"[<\[`*&]|\b_|_\b", lambda match: f"\\u{ord(match[0]):04x}", json.dumps(value))
 
 
 def _describe_dpo(config: Config) -> str:
@@ -93,7 +128,7 @@ def _describe_dpo(config: Config) -> str:
         is_on_hub = re.fullmatch(_REPO_ID, adapter) and not path.exists()
         if is_on_hub or name == "adapter":  # Every run of finetune has a folder of that name.
             name = "/".join(path.parts[-2:])
-        reference = f"the adapter `{name}`, with which the training began"
+        reference = f"the adapter {_format_code(name)}, with which the training began"
     loss = f"the loss `{config.train.loss_type}` and beta {config.train.beta:g}"
     return f"DPO with {loss}; the reference is {reference}"
 
@@ -121,8 +156,12 @@ def _has_base_weights(folder: Path) -> bool:
     return (folder / _ADAPTER).exists() and any((folder / n).exists() for n in (WHOLE, INDEX))
 
 
-def check_push_access(repository: str) -> None:
-    """Create the repository if it is new; raises ConfigError if it can't be written to."""
+def check_push_access(repository: str, system: str = "") -> None:
+    """Create the repository if it is new.
+
+    Raises:
+        ConfigError: It can't be written to, or would publish the system prompt ``system``.
+    """
     if not re.fullmatch(_REPO_ID, repository):
         raise ConfigError(f"--push {repository}: name a repository as OWNER/NAME")
     try:
@@ -136,16 +175,46 @@ def check_push_access(repository: str) -> None:
         api.create_repo(repository, private=True, exist_ok=True)  # passes if one may only read
         # Every upload begins with this request. It needs write access and changes nothing.
         api.preupload_lfs_files(repository, [CommitOperationAdd("README.md", b"thinwire")])
+    _check_prompt_stays_private(repository, system)
 
 
-def push_to_hub(folder: Path, repository: str) -> str:
+def _check_prompt_stays_private(repository: str, system: str) -> None:
+    """Refuse a public repository for a model that has a system prompt.
+
+    The prompt can't be left out: it is also in the chat template, the Modelfile and GGUF files.
+    """
+    from huggingface_hub import HfApi
+
+    if not system:
+        return
+    with _wrap_hub_errors(repository, "nothing is uploaded, since it may be public"):
+        is_private = HfApi().repo_info(repository).private
+    if not is_private:
+        raise ConfigError(
+            f'--push {repository} is public, and the export has the system prompt "'
+            f'{shorten(system)}"; name a new or private repository, or publish the prompt by '
+            "exporting without --push and using hf upload"
+        )
+
+
+def shorten(prompt: str) -> str:
+    """Return the beginning of a system prompt, for a line on the screen."""
+    line = printable(prompt)
+    if len(line) <= _SHOWN_CHARACTERS:
+        return line
+    return f"{line[:_SHOWN_CHARACTERS]}… (the export's {CARD} has the rest)"
+
+
+def push_to_hub(folder: Path, repository: str, system: str = "") -> str:
     """Replace the model in a repository by ``folder`` in one commit; returns its address.
 
     Raises:
-        ConfigError: The hub can't be reached, or refuses.
+        ConfigError: The hub can't be reached or refuses, or the repository would publish the
+            system prompt ``system``.
     """
     from huggingface_hub import CommitOperationAdd, CommitOperationDelete, HfApi
 
+    _check_prompt_stays_private(repository, system)  # It may have been opened during the run.
     files = {p.relative_to(folder).as_posix(): p for p in sorted(folder.rglob("*")) if p.is_file()}
     with _wrap_hub_errors(repository, f"the model is in {folder}, for hf upload"):
         api = HfApi()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from safetensors import SafetensorError
@@ -30,42 +30,39 @@ def require_new_path(out: str | None, default: Path) -> Path:
 
 def discard_temporary(out: Path) -> None:
     """Delete the temporary folder that a killed process has left for ``out``."""
-    recover_replacement(out)
-    shutil.rmtree(_hidden_path(out, "part"), ignore_errors=True)
+    shutil.rmtree(_name_temporary(out), ignore_errors=True)
 
 
-def recover_replacement(out: Path) -> None:
-    """If the replacement of ``out`` was interrupted, leave either the old folder or the new one."""
-    old = _hidden_path(out, "old")
-    if not os.path.lexists(old):
-        return
-    with contextlib.suppress(OSError):  # The next export reports a folder that can't be written.
-        if not out.exists():
-            patiently(old.rename, out.resolve())
-            return
-        # Under this name, a folder that is half deleted is never brought back.
-        deleted = _hidden_path(out, "part")
-        shutil.rmtree(deleted, ignore_errors=True)
-        patiently(old.rename, deleted)
-        shutil.rmtree(deleted, ignore_errors=True)
+def _name_temporary(out: Path) -> Path:
+    out = _follow_link(out)
+    return out.with_name(f".{out.name}.part")
 
 
-def _hidden_path(out: Path, suffix: str) -> Path:
-    if out.is_symlink():
-        out = Path(os.path.realpath(out))
-    return out.with_name(f".{out.name}.{suffix}")
+def _follow_link(out: Path) -> Path:
+    return Path(os.path.realpath(out)) if out.is_symlink() else out
+
+
+def list_kept_folders(out: Path, suffix: str) -> tuple[list[Path], Path]:
+    """Return the earlier versions of ``out`` that have ``suffix``, and the path for the next."""
+    out = _follow_link(out)
+    kept: list[Path] = []
+    path = out.with_name(f"{out.name}{suffix}")
+    while os.path.lexists(path):
+        kept.append(path)
+        path = out.with_name(f"{out.name}{suffix}-{len(kept) + 1}")
+    return kept, path
 
 
 @contextlib.contextmanager
-def atomic_folder(out: Path, is_outdated: Callable[[str], bool] | None = None) -> Iterator[Path]:
+def atomic_folder(out: Path, keep_as: Path | None = None) -> Iterator[Path]:
     """Yield a folder that is renamed to ``out`` if the block succeeds. Raises ConfigError.
 
-    With ``is_outdated``, an existing ``out`` is replaced. Its files that are neither written anew
-    nor outdated by their name are the user's own, and are kept.
+    With ``keep_as``, an existing ``out`` is first renamed to that, with all that the user has
+    edited or added there.
     """
-    if is_outdated is not None and out.is_symlink():
-        out = out.resolve()  # The link stays, and leads to the new files.
-    temporary = _hidden_path(out, "part")
+    if keep_as is not None:
+        out = _follow_link(out)  # The link stays, and leads to the new files.
+    temporary = _name_temporary(out)
     try:
         discard_temporary(out)
         temporary.mkdir(parents=True)
@@ -73,10 +70,9 @@ def atomic_folder(out: Path, is_outdated: Callable[[str], bool] | None = None) -
         for file in temporary.rglob("*.safetensors"):  # The library lets only their owner read.
             with contextlib.suppress(OSError):
                 file.chmod(temporary.stat().st_mode & 0o666)
-        if is_outdated is not None and out.exists():
-            _replace_folder(out, temporary, is_outdated)
-        else:
-            patiently(temporary.rename, out)
+        if keep_as is not None:
+            patiently(out.rename, keep_as)
+        patiently(temporary.rename, out)
     except (OSError, SafetensorError) as error:
         reason = getattr(error, "strerror", None) or str(error)
         if is_disk_full(error):
@@ -84,32 +80,6 @@ def atomic_folder(out: Path, is_outdated: Callable[[str], bool] | None = None) -
         raise ConfigError(f"--out {out}: {reason}") from None
     finally:
         discard_temporary(out)
-
-
-def _replace_folder(out: Path, new: Path, is_outdated: Callable[[str], bool]) -> None:
-    """Swap whole folders, so that ``out`` never has files of both.
-
-    The user's files are in both folders by then, so ``recover_replacement`` may keep either.
-    """
-    for path in out.iterdir():
-        if not is_outdated(path.name):
-            _link_missing(path, new / path.name)
-    patiently(out.rename, _hidden_path(out, "old"))
-    patiently(new.rename, out)
-
-
-def _link_missing(path: Path, target: Path) -> None:
-    """Give ``target`` the file at ``path``, or those files of the folder there that it lacks."""
-    is_folder = path.is_dir() and not path.is_symlink()
-    if is_folder and target.is_dir():
-        for child in path.iterdir():
-            _link_missing(child, target / child.name)
-    elif os.path.lexists(target):
-        return
-    elif is_folder:
-        shutil.copytree(path, target, symlinks=True, copy_function=link_or_copy)
-    else:
-        link_or_copy(path, target)
 
 
 def link_or_copy(source: str | Path, target: str | Path) -> None:
