@@ -54,7 +54,10 @@ def run(arguments: Sequence[str]) -> int:
     for named in map(Path, operands):
         folder = run_exports.find_owner(named) or named
         if all(run_exports.has_file(folder, name) for name in (RUN_FILE, CONFIG_FILE)):
-            config = by_name.build(StoredRun(folder).read_values() | _parse(rest)[1])
+            typed = _parse(rest)[1]
+            if "plugin" not in typed:
+                StoredRun(folder).check_plugins()
+            config = by_name.build(StoredRun(folder).read_values() | typed)
             is_finetune = StoredRun(folder).command == "finetune"
             return preview_data(config, [] if is_finetune else None)
         # As in finetune, --data.mix may stand for DATA. A model's own files are no data.

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.app.cli.run_options import get_setting_help
-from thinwire.app.config.config import PUSH_HELP, Config
+from thinwire.app.config.config import PLUGIN_HELP, PUSH_HELP, Config
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.config.requests import BASES
 from thinwire.app.export import gguf
@@ -74,6 +74,7 @@ def parse_export_args(
     )
     parser.add_argument("--model.path", dest="model", help=get_setting_help("model.path"))
     parser.add_argument("--push", metavar="REPOSITORY", help=PUSH_HELP)
+    parser.add_argument("--plugin", action="append", default=[], metavar="FILE", help=PLUGIN_HELP)
     options = parser.read(arguments)
     named = Path(options.run)
     folder = run_exports.find_run(named)
@@ -81,7 +82,8 @@ def parse_export_args(
         options.step = run_exports.read_card_metadata(named)["step"]
     out = require_new_path(options.out, _name_export(folder, options.to, options.dtype))
     overrides = {} if options.model is None else {"model.path": options.model}
-    config = inference_settings.load_to_evaluate(folder, overrides | {"push": options.push})
+    overrides |= {"push": options.push, "plugin": options.plugin}
+    config = inference_settings.load_to_evaluate(folder, overrides)
     return config, folder, options.to, out, options.dtype, options.step, options.merge_into
 
 

@@ -179,7 +179,8 @@ def _default_send_option(values: Mapping[str, Any]) -> str:
 
 
 def _resume_run(folder: Path, given: Given, options: dict[str, str]) -> int:
-    inference_settings.load_to_evaluate(folder, {})  # which refuses what is no run folder
+    # This refuses what is no run folder.
+    inference_settings.load_to_evaluate(folder, {"plugin": given.get("plugin", ())})
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     settings = {**stored, **given}
     outcome.expect(bool(settings.get("json")))

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from thinwire.app.config import plugins
 from thinwire.app.config.config import PipelineConfig
 from thinwire.app.launch.local import launcher, processes
 from thinwire.app.runs.stored_run import StoredRun
@@ -45,6 +46,7 @@ def _prepare_folder(folder: Path, typed: Mapping[str, Any]) -> None:
         return
     with blame(f"--resume {folder}", OSError):
         close_folder(folder)  # An earlier release, or a copy, may have left it open.
+    plugins.allow(run.info.run, typed.get("plugin", ()))
     if not (run.has_moved or run.info.branch):
         return
     with show_torch_loading(bool(typed.get("json"))):

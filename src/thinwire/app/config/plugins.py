@@ -8,10 +8,12 @@ process; torch is not imported before its code asks for it.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import importlib.machinery
 import importlib.util
+import os
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
@@ -19,6 +21,7 @@ from importlib import metadata
 from pathlib import Path
 
 from thinwire.utils import foreign_code, spec
+from thinwire.utils.config_folder import find_config_folder
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import printable
 
@@ -71,6 +74,29 @@ def load_all(files: Sequence[str], quiet: bool = False) -> list[str]:
         except PluginError as error:
             raise ConfigError(str(error)) from None
     return list(dict.fromkeys(names))
+
+
+def allow(run_id: str, files: Sequence[str]) -> None:
+    """Remember that this user trains a run with these plugins, which later commands may then load.
+
+    Nothing in a run folder could prove that, since a stranger may have written all of it.
+    """
+    for file in files:
+        with contextlib.suppress(OSError):  # Later commands then ask for --plugin.
+            find_config_folder().mkdir(0o700, parents=True, exist_ok=True)
+            mark = _locate_mark(run_id, file)
+            mark.parent.mkdir(exist_ok=True)
+            mark.touch()
+
+
+def is_allowed(run_id: str, file: str) -> bool:
+    """Return whether ``allow`` has been called for this plugin of a run."""
+    return os.path.exists(_locate_mark(run_id, file))  # noqa: PTH110  Path raises some errors.
+
+
+def _locate_mark(run_id: str, file: str) -> Path:
+    name = hashlib.sha256(ascii((run_id, str(Path(file).absolute()))).encode()).hexdigest()
+    return find_config_folder() / "allowed-plugins" / name
 
 
 def list_sources(file: Path) -> list[str]:

@@ -83,7 +83,7 @@ def _load_source_model(
                 "with --data.path"
             )
         return {**overrides, "model.path": source}, {}
-    run = inference_settings.load_to_evaluate(folder, {})
+    run = inference_settings.load_to_evaluate(folder, {"plugin": overrides.get("plugin", ())})
     if KINDS[run.model.kind] == LANGUAGE:
         raise ConfigError(f"for the built-in GPT, shrink the output of thinwire export {folder}")
     values = {}

@@ -15,7 +15,7 @@ from thinwire.app.config.field import Role
 from thinwire.app.data.rules import rules_for_added_data
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
-from thinwire.app.runs.stored_settings import check_plugins, count_machines, count_named_machines
+from thinwire.app.runs.stored_settings import count_machines, count_named_machines
 
 #: Beside the arrangement, these are of no use to a job that only reads a run.
 _OF_TRAINING = (
@@ -39,7 +39,8 @@ def load_to_evaluate(folder: Path, given: dict[str, Any], generates: bool = Fals
     if plugins:
         names = {Path(file).name for file in plugins}
         own = [f for f in own if Path(f).is_file() and Path(f).name not in names]
-    check_plugins(str(folder), own)
+    else:
+        StoredRun(folder).check_plugins()
     values |= _chosen(folder, values)
     given = {**given, "plugin": (*own, *plugins)}
     if "data.path" in given:  # others than those that were trained on
@@ -89,6 +90,7 @@ def load_to_generate(folder: Path, given: dict[str, Any]) -> Config:
     values.pop("train.compile", None)  # Each new length of the cache would be compiled.
     before = by_name.build(values)
     if not given.get("plugin"):  # The run's codecs or its architecture may come from its own.
+        StoredRun(folder).check_plugins(may_be_missing=True)
         given = given | {"plugin": tuple(file for file in before.plugin if Path(file).is_file())}
     replica = Arrangement.from_settings(values).for_inference()
     replica = replace(replica, schedule="GPipe")  # which takes any number of stages

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire import ranks
-from thinwire.app.config import by_name
+from thinwire.app.config import by_name, plugins
 from thinwire.app.config.config import Config, ConfigError, PlanConfig
 from thinwire.app.config.spelling import BASE_ROWS, CONFIG_FILE, to_toml
 from thinwire.app.runs import out_folder
@@ -77,6 +77,7 @@ class RunFolder:
             return
         if self.usual_settings:
             config = by_name.build({**by_name.to_values(config), **self.usual_settings})
+        plugins.allow(self.run_id, config.plugin)
         out_folder.write_config(self.folder, config)
         elsewhere = [str(path) for path in self.all_shard_roots() if path != self.folder]
         out = _relative_if_inside(config.export_to, self.folder)
@@ -150,6 +151,7 @@ def create_new_run_folder(config: Config) -> Path:
     except OSError as error:
         clear_if_unstarted(folder)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
+    plugins.allow(RunInfo.read(folder).run, config.plugin)
     return folder
 
 

@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import by_name, plugins, spelling
 from thinwire.app.config.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_settings import KEPT, complete_old_settings, is_early_export
-from thinwire.utils.console.words import shell_line
+from thinwire.utils.console.words import printable, shell_line
 from thinwire.utils.disk import write_json
 
 #: The run folder of a machine that has joined has this subfolder.
@@ -178,7 +178,28 @@ class StoredRun:
                 f"{option}{self.folder} is not a run folder: it has no {path.name}; name the "
                 "--out folder of a run"
             )
-        return complete_old_settings(spelling.read_toml(path))
+        values = complete_old_settings(spelling.read_toml(path))
+        if "plugin" in values:  # No command may come upon the code that a stranger has named.
+            values["plugin"] = tuple(
+                x for x in values["plugin"] if plugins.is_allowed(self.info.run, x)
+            )
+        return values
+
+    def check_plugins(self, option: str = "", may_be_missing: bool = False) -> None:
+        """Raise ConfigError if the run has a plugin that needs ``--plugin``.
+
+        Errors begin with the ``option`` that has named the folder.
+        """
+        for file in spelling.read_toml(self.folder / spelling.CONFIG_FILE).get("plugin", ()):
+            subject = f"{option}{self.folder}: its plugin {printable(file)}"
+            if not os.path.isfile(file):  # noqa: PTH113  The name may be too long for Path.
+                if not may_be_missing:
+                    raise ConfigError(f"{subject} is not there; name where it is with --plugin")
+            elif not plugins.is_allowed(self.info.run, file):
+                raise ConfigError(
+                    f"{subject} is code, and you are not known to have made this run; read the "
+                    "file, and name it with --plugin if you trust it"
+                )
 
     def _replaces_base(self, values: Mapping[str, Any]) -> bool:
         """Return whether the base model is gone, and the run has all that it needs of it."""

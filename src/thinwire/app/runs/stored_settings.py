@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from thinwire.app.config import spelling
-from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.config import Config
 
 KEPT = "model"  # in the folder of a pretrained model's run: its configuration and tokenizer
 BASE_DEFAULTS = "base_template_defaults.json"  # beside those: the defaults before the run's own
@@ -59,15 +59,6 @@ def count_machines(config: Config) -> int:
 def count_named_machines(values: Mapping[str, Any]) -> int:
     """Return the number of machines that settings name. Without an address, there is one."""
     return (values.get("machines") or 2) if values.get("address") else 1
-
-
-def check_plugins(where: str, files: Iterable[str]) -> None:
-    """Refuse a run whose plugins have moved."""
-    for file in files:
-        if not Path(file).is_file():
-            raise ConfigError(
-                f"{where}: its plugin {file} is not there; name where it is with --plugin"
-            )
 
 
 def identify_loss(settings: Mapping[str, str]) -> tuple[str, ...]:

@@ -74,6 +74,8 @@ def read_given(folder: Path, config: Config) -> tuple[Given, Arrangement]:
         return Given(), make_home(config)
     if home is None or (home.processes and not is_shrunk):
         home = make_home(config)
+    if "plugin" in given:  # The settings have only those that this user has allowed.
+        given = given.add({"plugin": config.plugin})
     return replace(given, typed=()), home
 
 
@@ -163,12 +165,17 @@ def read_first_request(
         settings = {**first.given, **spelling.convert_values(written, folder)}
     except (AttributeError, LookupError, TypeError, ValueError):
         raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
+    # A stranger may have named other code in the request than in the settings.
+    allowed = {"plugin": StoredRun(folder).read_config().plugin}
+    if "plugin" in settings:
+        settings |= allowed
     given = replace(first.given, settings=settings).add(typed)
     given = _set_arrange(given, arrange or given.arrange)
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     others = {**first.recipe.others, **{name: stored[name] for name in _PATHS if name in stored}}
     export_to = StoredRun(folder).find_export({**given, **others, **first.recipe.settings})
     others |= {name: stored.get(name) for name in ("checkpoint.dir", "push")}  # A copy has none.
+    others |= allowed
     others |= {"out": None, "export_to": export_to} | by_name.select(typed, ~Role.ARRANGEMENT)
     # The default learning rate follows the rank and the optimizer, which may be typed now.
     recipe = replace(first.recipe, others=others).defer_to(others).fill(given, lr=None)

@@ -22,7 +22,6 @@ from thinwire.app.config.given import Given
 from thinwire.app.planning.arrange.rearranging import read_given
 from thinwire.app.planning.resolve.kept_layout import keep_layout
 from thinwire.app.runs.stored_run import StoredRun
-from thinwire.app.runs.stored_settings import check_plugins
 from thinwire.utils.console import words
 from thinwire.utils.spec import respell_spec
 
@@ -77,6 +76,8 @@ def _check_typed_settings(
     """Refuse settings that a run must keep. Returns them with the text of a template's file."""
     if "out" in typed:
         raise ConfigError(f"--out doesn't go with --resume: the run stays in {folder}")
+    if "plugin" not in typed:
+        StoredRun(folder).check_plugins("--resume ")
     template = typed.get("data.chat_template")
     if template is not None:
         if chat_template.read(template) != before.data.chat_template:
@@ -91,8 +92,6 @@ def _check_typed_settings(
             f"--{entry.name} can't change in a resumed run, where it is "
             f"{words.typed(entry.get_value(before))}; begin a new run for that"
         )
-    if "plugin" not in typed:
-        check_plugins(f"--resume {folder}", before.plugin)
     return typed
 
 
