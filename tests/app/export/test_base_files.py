@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import transformers
 
-from tests import hubs
+from tests import forks, hubs
 from tests.app.export.exported_runs import export, train_on_chats
 from tests.app.export.gguf_runs import save_base
 from tests.app.tasks.pretrained.test_adapters import CLASSES, Run, base
@@ -116,6 +116,7 @@ def hub(tmp_path, monkeypatch):
             return self.answer({"url": url, "commitUrl": f"{url}/commit/1", "commitOid": "1"})
 
     with hubs.serving(Hub, tmp_path / "cache", monkeypatch) as server:
+        monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
         monkeypatch.setenv("HF_TOKEN", "of-the-test")
         yield state
 
@@ -140,6 +141,9 @@ def test_an_export_with_a_system_prompt_is_pushed_only_to_a_private_repository(t
     save_base(tmp_path, max_position_embeddings=512)
     run = train_on_chats(tmp_path, system="Be brief.")
     hub.is_private = False
+    words = ["finetune", "base", "chats.jsonl", "--out=second", "--push=me/tuned"]
+    assert "Be brief" in forks.done(*words, cwd=tmp_path, code=2).stderr
+    assert not (tmp_path / "second/metrics.jsonl").exists()
     with pytest.raises(ConfigError, match="Be brief"):
         export(run, "gguf", "--push=me/tuned")
     assert not hub.commits

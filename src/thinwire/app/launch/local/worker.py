@@ -66,6 +66,7 @@ from thinwire.app.runs import run_folder
 from thinwire.app.runs.metrics import replace_non_finite
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.base import share_models
+from thinwire.app.tasks.pretrained.texts import Texts
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train import data_ranks
 from thinwire.app.train.bad_steps import NotFinite
@@ -431,7 +432,7 @@ def _open_run_folder(
 ) -> run_folder.RunFolder:
     timeout = config.pipeline.first_deadline
     if process.rank == 0:
-        export.check_destinations(config, folder)
+        export.check_destinations(config, folder, data.system if isinstance(data, Texts) else None)
     if has_folder:
         assert folder is not None
         stored = run_folder.open_to_resume(config, folder, process.rank, process.local_rank)

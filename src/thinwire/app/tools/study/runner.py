@@ -146,6 +146,7 @@ class Runner:
         # A run that was refused before its first step would resume with its copy of the old data.
         resumed = (folder / RUN_FILE).exists() and has_taken_step(folder)
         words = ["train", "--resume", str(folder)]
+        words += [f"--plugin={file}" for file in case.settings.get("plugin", ())]
         if not resumed:
             if case.has_changed_data:
                 raise ConfigError("the data have changed during the study; start it again")
