@@ -21,6 +21,9 @@ from thinwire.utils.console import outcome, status_line, wrapping
 from thinwire.utils.console.streams import drop, erase_on_output, erases_on_output
 from thinwire.utils.signals import handle_signals
 
+#: The option of a command that takes a secret, and the variable that has the same meaning.
+_SECRET_OPTIONS = {"join": ("--key", "THINWIRE_KEY"), "serve": ("--api-key", "THINWIRE_API_KEY")}
+
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command; returns its exit code."""
@@ -31,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
         return workers.main(words[1:])
     if arguments is None:
-        _restart_in_utf8(words)
+        _restart_if_needed(words)
     if sys.__stdout__ is None:
         _discard_stdout()
     if isinstance(sys.stdout, io.TextIOWrapper):
@@ -94,17 +97,40 @@ def _print_message(line: str) -> None:
     wrapping.to_stderr(f"thinwire: {line}")
 
 
-def _restart_in_utf8(words: list[str]) -> None:
-    """Under a pure ASCII locale, replace this process by the same command in Python's UTF-8 mode.
+def _restart_if_needed(words: list[str]) -> None:
+    """Replace this process by the same command, for what only the start of a process can change.
 
-    Otherwise it could not open a file whose name, from another machine or from a file of settings,
-    has an accent. Python reads the mode only when it starts.
+    Every user sees a command line in the list of processes, so a secret moves to the environment.
+    Under a pure ASCII locale, Python needs its UTF-8 mode to open a file whose name has an accent.
     """
-    if sys.getfilesystemencoding() != "ascii" or os.environ.get("PYTHONUTF8") == "1":
+    # Another program may have called main. On Windows, the shell would not wait for the new one.
+    if sys.orig_argv[-len(words) :] != words or sys.platform == "win32":
         return
-    if sys.orig_argv[-len(words) :] == words:  # Otherwise another program has called main.
-        arguments = [sys.executable, *sys.orig_argv[1:]]
-        os.execve(sys.executable, arguments, os.environ | {"PYTHONUTF8": "1"})
+    public_words, variables = _split_secret(words)
+    if sys.getfilesystemencoding() == "ascii" and os.environ.get("PYTHONUTF8") != "1":
+        variables["PYTHONUTF8"] = "1"
+    if variables:
+        arguments = [sys.executable, *sys.orig_argv[1 : -len(words)], *public_words]
+        os.execve(sys.executable, arguments, os.environ | variables)
+
+
+def _split_secret(words: list[str]) -> tuple[list[str], dict[str, str]]:
+    """Return the words without the option that has a secret, and the variable that replaces it."""
+    if words[0] not in _SECRET_OPTIONS:
+        return words, {}
+    option, variable = _SECRET_OPTIONS[words[0]]
+    end = words.index("--") if "--" in words else len(words)  # The rest is for a script.
+    public_words: list[str] = []
+    variables = {}
+    for word in words[:end]:
+        if word.startswith(f"{option}="):
+            variables[variable] = word.partition("=")[2]
+        elif public_words[-1:] == [option] and not word.startswith("-"):
+            public_words.pop()
+            variables[variable] = word
+        else:
+            public_words.append(word)
+    return public_words + words[end:], variables
 
 
 def _needs_json_summary(words: list[str]) -> bool:
