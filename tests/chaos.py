@@ -53,6 +53,9 @@ class Cluster(contextlib.ExitStack):
     def typed(self, machine, *words, **environment):
         (home := self.folder / machine).mkdir(parents=True, exist_ok=True)
         words = _with(words, f"--link.ports={self.port}")
+        # Many tests watch or disturb a run through a plugin.
+        if words[0] == "join" and "--no-code" not in words:
+            words = _with(words, "--allow-code")
         more = {"THINWIRE_KEY": KEY} | forks.with_own_cache(home) | environment
         process = forks.thinwire(*words, cwd=home, more=more)
         self.started.append(self.enter_context(process))

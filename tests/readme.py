@@ -25,6 +25,7 @@ from tests.app.launch.staying import post_question
 from tests.blocks import ROOT
 from tests.models import todays
 from tests.plain_install import PLAIN, become, find_foreign_lines
+from thinwire.app.launch.pairing import pairs
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 CODE = "".join(re.findall(r"^```.*?^```", README, re.M | re.S))
@@ -59,6 +60,12 @@ def ask_server(server, office):
     assert json.loads(answer)[0] == 200
 
 
+def answer_yes():
+    """Store the answer that a user types when a machine pairs. These hosts have no terminal."""
+    (pair,) = pairs.list_staying()
+    pairs.update_pair(pair, consent=pairs.YES)
+
+
 def run_line(line, office, other):
     """Run a line, and for the first with ``--nodes`` the README's ``join``; return its stdout."""
     process = type_line(office, PLAIN, line)
@@ -67,6 +74,8 @@ def run_line(line, office, other):
         join = re.search(r"thinwire join \S+ --key \S+", office.shown)
         (options,) = re.findall(r"^thinwire join office --key KEY(.*)$", CODE, re.M)
         type_line(other, JOINER, join[0] + options)
+        office.shows("is now paired", TIMEOUT_S)
+        assert office.run(answer_yes).wait(TIMEOUT_S) == 0
     is_server = line.startswith("thinwire serve")
     if is_server:
         ask_server(process, office)
@@ -99,7 +108,7 @@ def test_the_lines_lead_from_chats_to_a_model(tmp_path):
             if line.startswith("thinwire chat") and not MODEL:
                 line += " --tokens 8"  # A random model never ends its answer.
             assert run_line(line.replace("Qwen/Qwen3.5-27B", model), office, home)
-        for log in home.folder.glob("thinwire-jobs/*.log"):
+        for log in home.folder.glob("thinwire-work/thinwire-jobs/*.log"):
             assert find_foreign_lines(log.read_text()) == []
     run = office.folder / "runs/two"
     assert len(json.loads((run / "summary.json").read_text())["memory"]) == 2

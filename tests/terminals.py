@@ -66,6 +66,7 @@ def _run_on(device, host, words):
     terminal = os.open(device, os.O_RDWR | os.O_NOCTTY)
     for number in range(3):
         os.dup2(terminal, number)
+    sys.stdin = open(0, closefd=False)  # noqa: SIM115
     sys.stdout = sys.__stdout__ = open(1, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
     for name in ("COLUMNS", "LINES", "NO_COLOR"):
         os.environ.pop(name, None)

@@ -180,7 +180,8 @@ def start_finetune(
     start += f" --data.validation 0 --train.examples 0 --out {out} {options}"
     lines = [start]
     if hosts:
-        lines = [f"{start} --nodes 2 --address {hosts[0].address}", f"join {hosts[0].address}"]
+        address = hosts[0].address
+        lines = [f"{start} --nodes 2 --address {address}", f"join {address} --allow-code"]
     with contextlib.ExitStack() as stack:
         processes = []
         for number, line in enumerate(lines):

@@ -33,7 +33,7 @@ def started(hosts: Sequence[shaped.Port], folder: Path, *words: str) -> tuple[st
     """Run a script on two hosts, and return the first one's output and the summary."""
     out, key = Path(tempfile.mkdtemp(dir=folder), "run"), Key().text
     lines = [["start", words[0], f"--address={hosts[0].address}", f"--out={out}", *words[1:]]]
-    lines += [["join", hosts[0].address]]
+    lines += [["join", hosts[0].address, "--allow-code"]]
     first, second = (
         subprocess.Popen(
             ["ip", "netns", "exec", host.namespace, sys.executable, "-m", "thinwire", *line],

@@ -22,6 +22,8 @@ SNAPSHOTS = {
 }
 releases = pytest.mark.parametrize("release", sorted(SNAPSHOTS))
 options = functools.cache(interface.options)
+#: These flags are accepted, but the help does not list them, since they name the default.
+UNLISTED = {"join": "--no-code"}
 
 
 def calls(parameters):
@@ -73,7 +75,7 @@ def test_the_guard_notices_a_changed_signature(changed):
 @releases
 def test_every_command_has_its_flags_and_their_values(release):
     for command, flags in SNAPSHOTS[release]["options"].items():
-        now = options()[command]
+        now = f"{options()[command]} {UNLISTED.get(command, '')}"
         gone = {*flags.split()} - {*now.split()}
         # A flag that lists no values any more takes any.
         assert {f for f in gone if "=" not in f or f"{f.partition('=')[0]}=" in now} == set(), (

@@ -8,7 +8,7 @@ import pytest
 
 from tests.ports import reserve_port
 from tests.released import pairing
-from thinwire.app.launch.pairing import pairs
+from thinwire.app.launch.pairing import choosing, pairs
 from thinwire.network.tls.key import Key
 
 STORED = {
@@ -38,6 +38,12 @@ def test_every_field_of_a_stored_pair_is_read(machine, enter):
     assert json.loads(file.read_text()).items() <= dataclasses.asdict(pair).items()
 
 
+def test_a_stored_pair_that_nobody_has_confirmed_gets_no_data(enter):
+    enter("office")
+    assert [pair.consent for pair in pairs.list_pairs()] == [pairs.UNASKED]
+    assert choosing.choose_pairs(None, choosing.Need(1)) == []
+
+
 def test_the_staying_machine_keeps_the_id_by_which_it_is_known(enter):
     enter("office")
     (pair,) = pairs.list_pairs()
@@ -58,7 +64,7 @@ def test_revoking_a_stored_pair_revokes_the_key_that_it_knows(release, enter):
 def test_a_stored_pair_serves_a_run_without_a_key_or_an_address(release, tmp_path):
     port = reserve_port()
     pairing.write_files(STORED[release]["files"], tmp_path, port)
-    shown = pairing.finetune_together(tmp_path, port)
+    shown = pairing.finetune_together(tmp_path, port, "--with=attic")
     assert "staying for office" in shown
-    assert (tmp_path / "attic/work/runs/run-joined").exists()
+    assert [*(tmp_path / "attic/work").rglob("runs/run-joined")]
     assert (tmp_path / "office/work/run/adapter/adapter_model.safetensors").exists()

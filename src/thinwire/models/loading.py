@@ -177,11 +177,14 @@ def load_config(source: str | Path, revision: str | None = None, **changes: Any)
             "transformers library"
         ) from None
     if foreign_code.is_refused():
-        for name in list_implementations(config):
-            if name not in _BUILT_IN:
-                kernel = f"the kernel {name} that its model names"
-                raise ValueError(foreign_code.format_refusal(kernel))
+        for name in list_hub_kernels(config):
+            raise ValueError(foreign_code.format_refusal(f"the kernel {name} that its model names"))
     return config
+
+
+def list_hub_kernels(config: Any) -> list[str]:
+    """Return the kernels that a model's configuration names, and that may be downloaded."""
+    return [name for name in list_implementations(config) if name not in _BUILT_IN]
 
 
 def build_skeleton(

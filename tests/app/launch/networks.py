@@ -219,7 +219,7 @@ def begin_night(net, is_slow):
     words += ["--train.recompute", "--pipeline.microbatch-tokens=1"]  # With these, it just fits.
     words += ["--pipeline.deadline=10", "--pipeline.pause-limit=5min", "--checkpoint.every=2"]
     first = one.typed("finetune", *words, plugin(one.folder, GAME), **SMALL_GPU)
-    return one, other, first, other.typed("join", one.outer, **SMALL_GPU)
+    return one, other, first, other.typed("join", one.outer, "--allow-code", **SMALL_GPU)
 
 
 @pytest.mark.timeout(900)
@@ -246,7 +246,7 @@ def test_a_bad_night_ends_with_the_adapter_of_a_quiet_one(tmp_path):
         goes_on()
         second.send_signal(signal.SIGINT)
         assert second.wait(60) == 130, net.shown
-        second = other.typed("join", one.outer, **SMALL_GPU)
+        second = other.typed("join", one.outer, "--allow-code", **SMALL_GPU)
         goes_on()
         os.killpg(first.pid, signal.SIGKILL)
         first.wait(30)

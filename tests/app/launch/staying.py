@@ -72,7 +72,8 @@ def test_one_line_serves_every_command_until_it_is_revoked(net, way):
     net.completes(first)
 
     # No later command says how the machines meet.
-    failed = one.typed(*FINETUNE, *SPLIT, "--out=failed", "--train.lr=1e30", "--steps=40")
+    diverging = ["--out=failed", "--train.lr=1e30", "--steps=40"]
+    failed = one.typed(*FINETUNE, *SPLIT, *diverging, "--with=attic")
     assert failed.wait(200), net.shown
     net.completes(one.typed(*FINETUNE, *SPLIT, "--out=second"))
     net.completes(one.typed("eval", "run", "--nodes=2"))
@@ -94,7 +95,7 @@ def test_one_line_serves_every_command_until_it_is_revoked(net, way):
     server.terminate()
     server.wait(30)
     assert attic.shown.count(", for one (log") == one.shown.count("waiting for attic;") + 1 == 7
-    left = {path.name for path in (attic.folder / "runs").iterdir()}
+    left = {path.name for path in (attic.folder / "thinwire-work/runs").iterdir()}
     assert left == {"run-joined", "dpo-joined", "failed-joined"}
 
     net.completes(one.typed("pairs", "--revoke", "attic"))
@@ -115,10 +116,10 @@ def test_code_and_other_files_are_refused_until_the_owner_allows_them(net):
     data = f"--data.path={shutil.copy(cloud.folder / 'chats.jsonl', outside)}"
     start = ["start", "--model.path=base", data, "--steps=2", "--lora.rank=2", "--send=model"]
     with_code = cloud.typed(*start, "--plugin=own.py")
-    staying = attic.joins(cloud, "--stay")
+    staying = attic.typed(*cloud.shows(r"thinwire (join \S+ --key \w+) ")[1].split(), "--stay")
     assert with_code.wait(200) == 2
-    assert "without --allow-code refuses" in with_code.err.read_text()
-    without_data = cloud.typed(*start)
+    assert "refuses without --allow-code" in with_code.err.read_text()
+    without_data = cloud.typed(*start, "--with=attic")
     assert without_data.wait(200) == 2
     assert "outside the work folder" in without_data.err.read_text()
     staying.terminate()

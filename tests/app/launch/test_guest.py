@@ -3,24 +3,27 @@
 # ruff: noqa: F811  Fixtures are imported.
 import dataclasses
 import json
-import os
 import shlex
 import shutil
 import subprocess
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
+from tests import forks
 from tests.app.launch.scripted import clock, new_joiner, run  # noqa: F401  fixtures
 from tests.app.launch.test_inputs import CHATS, machines, rows, write  # noqa: F401
 from tests.app.pooled_runs import TINY, text_in
 from tests.blocks import ROOT
-from tests.chaos import Cluster
+from tests.chaos import KEY, Cluster
+from tests.models import saved
 from thinwire.app.config import by_name, plugins
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch.agent import leftovers, versions
 from thinwire.app.launch.job import RunOffer, Source
+from thinwire.models import loading
 from thinwire.models.loading import load_config
 from thinwire.utils import foreign_code
 from thinwire.utils.installation import Installation
@@ -116,8 +119,7 @@ def test_a_complete_run_leaves_no_data_names_the_rest_and_trains_longer(tmp_path
 
 @pytest.fixture
 def no_code():
-    with mock.patch.dict(os.environ):
-        foreign_code.refuse()
+    with foreign_code.refuse():
         yield
 
 
@@ -138,13 +140,13 @@ def source(setting, name):
 def test_code_is_refused_by_the_greeting_alone(no_code, new_joiner, fields, plugin, name):
     offer = RunOffer(by_name.to_values(Config()) | {"plugin": plugin}, **fields)
     machine = new_joiner()
-    with pytest.raises(ConfigError, match=rf"has code \({name}\), which --no-code refuses"):
+    with pytest.raises(ConfigError, match=rf"has code \({name}\), which join refuses without"):
         machine.check_greeting(dataclasses.asdict(offer) | {"host": "desk", "is_held": False})
 
 
 def test_a_plugin_that_a_later_message_names_is_not_run(no_code, tmp_path):
     (tmp_path / "late.py").write_text("raise SystemExit")
-    with pytest.raises(ConfigError, match="--no-code refuses"):
+    with pytest.raises(ConfigError, match="refuses without --allow-code"):
         plugins.load_all([str(tmp_path / "late.py")])
 
 
@@ -158,18 +160,39 @@ def test_a_model_may_not_name_a_kernel_on_the_hub(no_code, tmp_path):
 
 
 @pytest.mark.long
-def test_a_machine_that_refuses_a_plugin_gets_no_file_and_the_next_is_told_of_it(tmp_path):
+def test_plain_join_gets_no_file_of_a_run_with_a_plugin_and_the_printed_line_runs_it(tmp_path):
     (tmp_path / "first").mkdir()
     shutil.copy(ROOT / "examples/plugins/halve.py", tmp_path / "first/own.py")
     with Cluster(tmp_path) as cluster:
         first = cluster.train("--plugin=own.py", "--steps=2")
-        cluster.until(lambda: "--key" in cluster.shown())
-        refusing = cluster.join("careful", "--no-code")
+        cluster.until(lambda: f"--key {KEY} --allow-code\n" in cluster.shown())
+        (tmp_path / "careful").mkdir()
+        line = "join", f"127.0.0.1:{cluster.port}", f"--key={KEY}"
+        refusing = cluster.enter_context(forks.thinwire(*line, cwd=tmp_path / "careful"))
         assert (refusing.wait(60), [*(tmp_path / "careful").iterdir()]) == (2, [])
         second = cluster.join()
         cluster.completes(first, second)
-        assert "has code (own.py), which --no-code refuses" in first.err.read_text()
+        assert "has code (own.py), which join refuses" in first.err.read_text()
         assert "this machine runs code from " in second.err.read_text()
+
+
+def start_as_if_sdpa_were_on_the_hub(words):
+    with mock.patch.object(loading, "_BUILT_IN", ("eager",)):
+        return forks.command(words)
+
+
+@pytest.mark.long
+def test_the_printed_line_allows_code_for_a_model_that_names_a_kernel(tmp_path):
+    saved.save(tmp_path / "base")
+    saved.chats(tmp_path / "chats.jsonl")
+    file = tmp_path / "base/config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"attn_implementation": "sdpa"}))
+    with Cluster(tmp_path) as cluster:
+        words = ["start", "--model.path=base", "--data.path=chats.jsonl", "--lora.rank=2"]
+        words += ["--address=127.0.0.1", f"--listen=127.0.0.1:{cluster.port}"]
+        with forks.Fork(partial(start_as_if_sdpa_were_on_the_hub, words), tmp_path) as first:
+            cluster.until(lambda: "--key" in first.err.read_text())
+            assert " --allow-code\n" in first.err.read_text()
 
 
 # Other code of thinwire itself.

@@ -125,6 +125,7 @@ def list_readers(values, scratch):
     return readers
 
 
+@foreign_code.refuse()
 def try_cases(root, cases, is_limited):
     """Print for each case the markers that were opened or listed, and the steps' errors."""
     opened = []
@@ -140,7 +141,6 @@ def try_cases(root, cases, is_limited):
 
     if is_limited:
         confinement.confine([Path.cwd()], root / "pairs")
-    foreign_code.refuse()
     sys.addaudithook(audit)
     results = []
     for number, case in enumerate(cases):

@@ -10,6 +10,7 @@ import re
 import sys
 import time
 from functools import partial
+from unittest import mock
 
 import pytest
 
@@ -22,7 +23,7 @@ from thinwire.app.config.address import MeetingPoint
 from thinwire.app.config.config import ConfigError, LinkConfig
 from thinwire.app.config.requests import EvalRequest, as_json
 from thinwire.app.launch.agent import keys, meeting, opening, versions
-from thinwire.app.launch.pairing import choosing, exchange, pairs, reception, waking
+from thinwire.app.launch.pairing import choosing, consent, exchange, pairs, reception, waking
 from thinwire.app.launch.pairing.choosing import Need
 from thinwire.app.launch.pairing.pairs import NO, UNASKED, YES
 from thinwire.app.runs import out_folder
@@ -31,6 +32,7 @@ from thinwire.network.tls.key import Key
 from thinwire.network.tls.relay import Relay
 from thinwire.network.tls.server import TLSServer
 from thinwire.utils import running
+from thinwire.utils.console import status_line
 
 clock = scripted.clock
 run = scripted.run
@@ -65,8 +67,11 @@ def ask(run_key, own_key, question=ATTIC, names=None):
 
 
 def pair(question=ATTIC):
+    """Pair a machine that the user confirms; returns its secret and the run's key."""
     key = Key()
-    return Key(ask(key, key, question).secret), key
+    secret = Key(ask(key, key, question).secret)
+    pairs.update_pair(pairs.list_pairs()[0], consent=YES)
+    return secret, key
 
 
 def test_a_later_command_tells_its_key_for_the_new_secret_but_not_for_the_first_key():
@@ -128,10 +133,9 @@ def test_pairing_again_replaces_the_secret_and_equal_names_are_numbered():
         ask(Key(), old)
 
 
-def store(name, consent, age):
+def store(name, answer, age):
     """Store a pair that was made ``age`` seconds ago."""
-    fields = {"consent": consent} if consent else {}  # 2b6fd98b has stored none.
-    made = pairs.Pair(f"with-{name}", name, False, Key().text, "office", 1e9 - age, **fields)
+    made = pairs.Pair(f"with-{name}", name, False, Key().text, "office", 1e9 - age, consent=answer)
     pairs.save_pair(made)
     return made
 
@@ -140,15 +144,25 @@ def choose(*need, names=None, **more):
     return [one.name for one in choosing.choose_pairs(names, Need(*need, **more))]
 
 
-def test_confirmed_pairs_serve_first_and_those_of_2b6fd98b_keep_their_order():
-    for age, (name, consent) in enumerate(
-        [("guest", UNASKED), ("late", YES), ("friend", UNASKED), ("own", YES), ("foe", NO)]
-    ):
-        store(name, consent, age)
-    store("older", None, 20)
-    store("newer", None, 10)
-    assert choose(9) == ["newer", "older", "own", "late", "friend", "guest"]
-    assert choose(1) == ["newer"]
+def test_without_a_terminal_only_confirmed_pairs_serve_and_the_others_are_named(capsys):
+    consents = {"guest": UNASKED, "late": YES, "old": "implied", "own": YES, "foe": NO}
+    for age, (name, answer) in enumerate(consents.items()):
+        store(name, answer, age)
+    assert choose(1) == ["own"]
+    assert not capsys.readouterr().err
+    assert choose(9) == ["own", "late"]
+    assert re.findall(r"add --with (\w+)", capsys.readouterr().err) == ["foe", "old", "guest"]
+
+
+def test_a_command_names_a_skipped_pair_once_and_before_it_loads_anything(capsys):
+    store("guest", UNASKED, 1)
+    request = opening.StartRequest(2, listen=f"127.0.0.1:{reserve_port()}")
+    with opening.hold_port(request, LinkConfig()) as port:
+        assert "add --with guest" in capsys.readouterr().err
+        assert (
+            opening.open_port(dataclasses.replace(request, port=port), LinkConfig()).invited == []
+        )
+    assert not capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -167,19 +181,16 @@ def test_a_command_waits_for_the_machines_of_its_run(count, hosts, is_resumed, e
     assert choose(count, "run", hosts, is_resumed) == expected
 
 
-def test_a_guest_serves_its_own_run_but_its_name_opens_no_other(capsys):
-    guest = store("laptop", UNASKED, 2)
+@pytest.mark.parametrize("answer", [UNASKED, NO])
+def test_a_guest_serves_its_own_run_but_its_name_opens_no_other(answer):
+    guest = store("laptop", answer, 2)
     own = store("laptop-2", YES, 1)
     pairs.note_shared_run(guest, "shared")
     pairs.note_shared_run(own, "private")
     assert choose(1, "shared", ["laptop"], True) == ["laptop"]
     assert choose(1, "private", ["laptop"], True) == ["laptop-2"]
     assert choose(1, "shared", ["laptop"], has_other_data=True) == ["laptop-2"]
-    choosing.warn_of_consent([guest, own], Need(2, "shared"))
-    assert not capsys.readouterr().err
-    choosing.warn_of_consent([guest, own], Need(2, "private"))
-    (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("thinwire: warning: laptop gets this command's data")
+    assert choose(2, "private", ["laptop"], True) == ["laptop-2"]
 
 
 @pytest.fixture
@@ -212,12 +223,54 @@ def test_a_terminal_is_asked_once_and_with_overrules_a_no(keyboard):
     assert choose(1, names="Guest") == choose(1) == ["guest"]
 
 
+def ask_during_run(asked, meanwhile):
+    """Call ``meanwhile`` once the question about a pair is open, and then end the run."""
+
+    async def command():
+        question = sockets.spawn(consent.ask_during_run(asked))
+        await asyncio.sleep(0.01)
+        meanwhile()
+        await asyncio.wait([question], timeout=0.2)
+
+    with mock.patch.object(consent, "_POLL_S", 0.001):
+        sockets.run(command())
+    assert not status_line.STATE.question
+    return pairs.reload_pair(asked).consent
+
+
+@pytest.mark.timeout(20)
+@pytest.mark.parametrize(
+    ("typed", "expected"), [("what?\ny\n", YES), ("n\n", NO), ("y", UNASKED), ("\x04", UNASKED)]
+)
+def test_only_a_whole_answer_during_the_run_changes_a_new_pair(keyboard, typed, expected):
+    keyboard("")
+    assert ask_during_run(store("attic", UNASKED, 1), partial(keyboard, typed)) == expected
+
+
+@pytest.mark.timeout(20)
+def test_a_command_in_the_background_does_not_read_its_terminal(keyboard, monkeypatch):
+    monkeypatch.setattr(os, "tcgetpgrp", lambda terminal: os.getpgrp() + 1)
+    keyboard("y\n")
+    assert ask_during_run(store("attic", UNASKED, 1), list) == UNASKED
+
+
+@pytest.mark.timeout(20)
+def test_an_answer_is_not_for_a_machine_that_has_taken_the_id_meanwhile(keyboard):
+    def replace_and_answer():
+        store("attic", UNASKED, 0)
+        keyboard("y\n")
+
+    keyboard("")
+    assert ask_during_run(store("attic", UNASKED, 1), replace_and_answer) == UNASKED
+
+
 @pytest.mark.parametrize(("earlier", "expected"), [(YES, UNASKED), (NO, NO)])
 def test_a_machine_that_claims_an_id_inherits_a_no_but_neither_a_yes_nor_a_run(earlier, expected):
     pair()
     (first,) = pairs.list_pairs()
     pairs.note_shared_run(pairs.update_pair(first, consent=earlier), "private")
-    pair()
+    key = Key()
+    ask(key, key)
     (second,) = pairs.list_pairs()
     assert (second.consent, pairs.has_shared_run(second, "private")) == (expected, False)
 
@@ -356,7 +409,6 @@ def test_the_list_has_no_secret_and_a_damaged_pair_is_named(capsys):
     ("words", "message"),
     [
         ("pairs --revoke attic", "no machine named 'attic'"),
-        ("join 127.0.0.1 --allow-code", "--allow-code is for --stay"),
         ("join 127.0.0.1 --keep-runs 0", "--keep-runs is for --stay"),
         ("join 127.0.0.1 --stay --allow-code --no-code", "exclude each other"),
         ("join 127.0.0.1 --forget device", "--forget is for --stay"),

@@ -75,7 +75,7 @@ def typed(cluster, host, *words):
 
 
 def joined(cluster):
-    return typed(cluster, "laptop", "join", f"127.0.0.1:{cluster.port}")
+    return typed(cluster, "laptop", "join", f"127.0.0.1:{cluster.port}", "--allow-code")
 
 
 def start_lose_and_stop(cluster):

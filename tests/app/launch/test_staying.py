@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import re
 import signal
@@ -16,6 +17,7 @@ import pytest
 from tests import forks
 from tests.ports import reserve_port
 from tests.released import pairing
+from tests.terminals import Terminal
 from thinwire.app.cli import main
 from thinwire.app.launch.agent import versions
 from thinwire.app.launch.pairing import (
@@ -26,6 +28,7 @@ from thinwire.app.launch.pairing import (
     reception,
     staying,
     waking,
+    work_folder,
 )
 from thinwire.app.runs.checkpoint import reachable
 from thinwire.app.runs.stored_run import StoredRun
@@ -143,7 +146,6 @@ def test_a_restarted_machine_does_each_job_once_and_no_job_for_its_first_key(att
     port, first, process = pair(attic)
     screen = command(port, process, "two")
     assert screen.count("one: done; the result is on office\nthinwire: the data has been") == 1
-    assert "can read them" not in screen
     end(process)
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
@@ -169,7 +171,7 @@ def test_options_outlast_a_restart_and_a_move_until_they_are_taken_back(attic):
     process = attic.join(moved)
     screen = command(moved, process, "two")
     assert attic.read_last_job() == first.replace(str(port), str(moved))
-    for text in ("can read them all", "remembers --device cuda:1 --keep-days 365"):
+    for text in (f"work folder {attic.work};", "remembers --device cuda:1 --keep-days 365"):
         assert text in screen
     for name in ("allow-folder", "allow-code"):
         assert f"with: thinwire join 127.0.0.1:{moved} --stay --forget {name}\n" in screen
@@ -188,7 +190,39 @@ def test_another_machine_at_the_same_address_inherits_only_the_limits(attic):
     key = Key()
     screen = command(port, attic.join(port, "--key", key.text), "two", key)
     assert "does not take over --allow-code" in screen
+    attic.work = attic.home / "thinwire-work-2"  # The first has the other machine's data.
     assert attic.read_last_job().endswith("--job --device=cuda:1 --no-code")
+
+
+def test_a_new_pair_works_in_a_new_folder_inside_the_one_in_which_it_is_typed(attic):
+    project = attic.home / "project"
+    (project / "thinwire-work").mkdir(parents=True)
+    (project / "thinwire-work/diary.txt").touch()
+    pair(attic, folder=project)
+    (stored,) = json.loads(attic.type("pairs", "--json"))["pairs"]
+    assert stored["work_folder"] == str(project / "thinwire-work-2")
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+@pytest.mark.parametrize(
+    ("file", "expected"),
+    [("diary.txt", "thinwire-work"), ("runs/own/a", "thinwire-work"), ("runs/a/.joined/b", ".")],
+)
+def test_a_stored_or_named_folder_is_used_only_without_files_of_the_user(
+    tmp_path, monkeypatch, is_typed, file, expected
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / file).touch()
+    out = str(tmp_path) if is_typed else None
+    stored = pairs.Pair("for-1", "office", True, "", "office", 0, work_folder=str(tmp_path))
+    work = work_folder.choose_work_folder(out, None if is_typed else stored)
+    assert work == tmp_path / expected
+    # It stays the same at the next start, whatever its owner has put there.
+    stored = dataclasses.replace(stored, work_folder=str(work))
+    work_folder.enter_work_folder(stored)
+    (work / "for-the-jobs.txt").touch()
+    assert work_folder.choose_work_folder(out, stored) == work
 
 
 def test_another_version_is_named_and_an_update_needs_no_restart(attic, capsys):
@@ -285,12 +319,34 @@ def test_a_revoked_machine_hands_over_its_step_and_does_not_get_back_in(tmp_path
             assert again.wait(100) == 2
             assert "office has revoked the pair" in again.err.read_text()
         screens = [file.read_text() for one in (office, attic) for file in (one.out, one.err)]
-    assert not (tmp_path / "attic/work/runs/run-joined/backup").exists()
+    assert not (tmp_path / "attic/work/thinwire-work/runs/run-joined/backup").exists()
     contents = [path.read_bytes() for path in tmp_path.glob("*/work/**/*") if path.is_file()]
     assert secret not in "".join(screens)
     assert not any(secret.encode() in content for content in contents)
     folder = tmp_path / "office/work/run"
     assert reachable.find_reachable_step(folder, StoredRun(folder).read_config(), set()) == step > 0
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_a_yes_during_the_first_run_lets_a_later_command_without_a_terminal_use_the_pair(tmp_path):
+    address = f"127.0.0.1:{reserve_port()}"
+    key = Key().text
+    words = ["start", *TINY, f"--address={address}", f"--listen={address}"]
+    variables = {"XDG_CONFIG_HOME": str(tmp_path / "office/config"), "THINWIRE_KEY": key}
+    with (
+        Terminal("office") as screen,
+        forks.Fork(screen.command(*words, "--steps=100000"), tmp_path, variables) as first,
+        pairing.type_on(tmp_path, "attic", "join", address, "--stay", key=key),
+    ):
+        screen.shows("may attic also get the data of all later runs? [y/n]")
+        screen.shows("confirm attic? [y/n]  step ", seconds=200)
+        screen.types("y")
+        screen.shows("attic gets the data of later runs")
+        first.send_signal(signal.SIGINT)
+        assert first.wait(60) == 130
+        with pairing.type_on(tmp_path, "office", *words, "--steps=2") as later:
+            assert later.wait(200) == 0
 
 
 def wake(port, attic):

@@ -46,7 +46,7 @@ _EXAMPLES = """examples:
   thinwire join office --key KEY --stay            pair, and serve its later commands too
   thinwire join office --stay                      the same after a restart, or at a new address
   thinwire join office --key KEY --device cuda:1   with one of this machine's GPUs
-  thinwire join office --key KEY -- --data mine    with further options for a script
+  thinwire join office --key KEY --allow-code -- --data mine  with options for a script
 """
 
 
@@ -66,8 +66,18 @@ def join(arguments: Sequence[str]) -> int:
     if options.stay:
         return _stay(options, point, texts)
     point.look_up("join")  # which refuses a name that is not known
-    if options.no_code:
-        foreign_code.refuse()
+    # The staying process of any release marks the jobs that may have no code.
+    allows_code = not options.no_code if options.job else options.allow_code
+    with contextlib.nullcontext() if allows_code else foreign_code.refuse():
+        return _join_once(options, point, values, script_args)
+
+
+def _join_once(
+    options: argparse.Namespace,
+    point: MeetingPoint,
+    values: Mapping[str, Any],
+    script_args: Sequence[str],
+) -> int:
     if options.job and not os.environ.get(KEY_VARIABLE):  # Its command is still loading too.
         _prepare_for_any_job()
     key = keys.read_typed_key(options.key)
@@ -98,26 +108,25 @@ def _prepare_for_any_job() -> None:
 def _build_parser() -> Parser:
     parser = Parser(
         "thinwire join",
-        "Take part in the run of the machine where thinwire finetune or start was typed.\n"
-        "Its plugins, or its script, are run here: join only whom you trust, or add --no-code.",
+        "Take part in the run of the machine where thinwire finetune or start was typed.",
         epilog=_EXAMPLES,
     )
     add = parser.add_argument
     add("host", metavar="HOST", help="the name or address of that machine")
     add("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
     add(
-        "--no-code",
+        "--allow-code",
         action="store_true",
-        help="refuse a run that has a script, plugins, or a model that names code on the hub",
+        help="let that machine run any code here: a script, plugins, or kernels from the hub",
     )
+    add("--no-code", action="store_true", help=argparse.SUPPRESS)  # which is the default
     add(
         "--stay",
         action="store_true",
-        help="pair with that machine, and serve its commands one after the other, without code "
-        "and only with the files in a work folder (default: this one; --out names another). The "
-        "pair remembers the options",
+        help="pair with that machine, and serve its commands one after the other, only with the "
+        "files in a new work folder (inside this folder, or that of --out). The pair remembers the "
+        "options",
     )
-    add("--allow-code", action="store_true", help="with --stay, run its scripts and plugins")
     add("--allow-folder", action="append", metavar="PATH", help="with --stay, let it use these too")
     add(
         "--keep-runs",
@@ -149,13 +158,12 @@ def _build_parser() -> Parser:
 
 
 def _check_stay_options(options: argparse.Namespace, script_args: Sequence[str]) -> None:
-    if not (options.stay or options.job):
-        for name in ("allow_code", "allow_folder", "keep_runs", "keep_days", "forget"):
-            value = getattr(options, name)
-            if value is not None and value is not False:
-                raise ConfigError(f"--{name.replace('_', '-')} is for --stay")
-    elif options.allow_code and options.no_code:
+    if options.allow_code and options.no_code:
         raise ConfigError("--allow-code and --no-code exclude each other; give one")
+    if not (options.stay or options.job):
+        for name in ("allow_folder", "keep_runs", "keep_days", "forget"):
+            if getattr(options, name) is not None:
+                raise ConfigError(f"--{name.replace('_', '-')} is for --stay")
     elif script_args:
         raise ConfigError("the words after -- are for one script, so they don't go with --stay")
 

@@ -38,6 +38,7 @@ class _State:
         bar: What a terminal shows instead of those two.
         alert: Why the run stands still, which a terminal shows before all else.
         remark: A few words that a terminal shows after the bar, if they leave it room.
+        question: An open question, which a terminal shows at the beginning of the line.
         is_in_line: Whether this process has begun a line, and has not ended it.
         moved: When it last reported progress, by ``time.monotonic``.
         shown: When it last wrote to the screen, by ``time.time``.
@@ -51,6 +52,7 @@ class _State:
     bar: RenderableType | None = None
     alert: str = ""
     remark: str = ""
+    question: str = ""
     is_in_line: bool = False
     moved: float = 0.0
     shown: float = 0.0
@@ -69,6 +71,7 @@ def _reset_after_fork() -> None:
     # These stay the parent's, which publishes them. A copy would never be taken back.
     STATE.alert = ""
     STATE.remark = ""
+    STATE.question = ""
     _WORKING.release()
 
 
@@ -112,6 +115,8 @@ def share(path: Path) -> None:
             os.utime(path, (STATE.shown, STATE.shown))
         STATE.began = float(path.read_text(encoding="ascii"))
         STATE.shared = path
+    if STATE.question:  # It may be older than these workers.
+        ask(STATE.question)
 
 
 def alert(text: str) -> None:
@@ -124,6 +129,12 @@ def remark(text: str) -> None:
     """Let all processes of the command show ``text`` after the bar, until it is ""."""
     STATE.remark = text
     _publish(".remark", text)
+
+
+def ask(text: str) -> None:
+    """Let all processes of the command show ``text`` first in the line, until it is ""."""
+    STATE.question = text
+    _publish(".question", text)
 
 
 def read_remark() -> str:
@@ -154,6 +165,12 @@ def draw(screen: Console, is_over: bool = False) -> None:
         return
     # The spinner takes two columns, and some terminals begin a new row after the last one.
     options = screen.options.update_width(screen.width - 3)
+    question = STATE.question or _read_published(".question")
+    prefix = ""
+    if question and not is_over:
+        # The terminal echoes the answer in the first columns.
+        prefix = f"    {question}  "[: options.max_width // 2]
+        options = options.update_width(options.max_width - len(prefix))
     urgent = STATE.alert or _read_published(".alert")
     line = STATE.bar
     if urgent:
@@ -169,6 +186,7 @@ def draw(screen: Console, is_over: bool = False) -> None:
     rows = screen.render_lines("" if is_over else line, options, pad=False)
     with screen:  # One write, which the output of another process can't interrupt.
         screen.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
+        screen.print(Text(prefix, style="yellow"), end="")
         screen.print(Segments(rows[0] if rows else []), end="")
         if line is STATE.bar and not is_over:  # A step may take minutes.
             spinner = _SPINNER[int(time.time()) % len(_SPINNER)]

@@ -110,7 +110,7 @@ class Guest(Agent):
             difference = f"thinwire here and on {greeting['host']} differ in {name}"
             raise ConfigError(f"{difference}{versions.format_older(greeting)}; install the same")
         offer = parse_record(RunOffer, greeting)
-        names = _list_code(offer)
+        names = list_code(offer)
         if names and foreign_code.is_refused():
             raise ConfigError(foreign_code.format_refusal(_format_names(names)))
         if not self.is_starter:
@@ -122,7 +122,7 @@ class Guest(Agent):
 
     async def prepare_machine(self, scratch: Path) -> None:
         """Get the run's files, try the device, and claim a run folder."""
-        names = _list_code(self.offer)
+        names = list_code(self.offer)
         if names:
             self.on_say(f"this machine runs code from {self.starter_name} ({_format_names(names)})")
         if not self.offer.is_generation:  # A chat may stay open for days.
@@ -371,7 +371,7 @@ async def _run_in_thread(action: Callable[[], T]) -> T:
     return thread.result()
 
 
-def _list_code(offer: RunOffer) -> list[str]:
+def list_code(offer: RunOffer) -> list[str]:
     """Return the names of the script, the plugins and the files of code of a run, if it has any."""
     names: list[str | Path] = [entry_point.display_name(name) for name in offer.script[:1]]
     names += offer.settings.get("plugin") or []

@@ -32,6 +32,7 @@ from thinwire.app.config.requests import (
 from thinwire.app.launch import preparing
 from thinwire.app.launch.agent import keys
 from thinwire.app.launch.agent.environment import Environment, preload_and_check
+from thinwire.app.launch.agent.guest import list_code
 from thinwire.app.launch.agent.joiner import Joiner
 from thinwire.app.launch.agent.opening import (
     Opening,
@@ -128,6 +129,7 @@ def _coordinate(
         has_weights = opening.has_trained_machines
         fields = processes.run_in_fork(lambda: _collect_inputs(config, request, has_weights))
         download = fields.pop("download")
+        has_kernels = fields.pop("has_kernels")
         earlier = request.resume and EarlierOptions(request.resume)
         setup = prepare_run(config, request, key, fields)
         config = setup.offer.config
@@ -140,10 +142,15 @@ def _coordinate(
         title = _format_title(request, setup)
         meeting = opening.describe_meeting()
         invitation = Invitation(key, title, meeting, opening.point.typed, run_id or "")
-        print_awaited(opening, invitation)
+        print_awaited(opening, invitation, has_kernels or bool(list_code(setup.offer)))
         if config.parallel.elastic:
             notify("training is elastic: replicas may leave and join, and the others go on")
-        desk = Reception(invitation, opening.invited, lambda names: update_record(pairs=names))
+        desk = Reception(
+            invitation,
+            opening.invited,
+            lambda names: update_record(pairs=names),
+            may_ask=not request.reads_stdin,
+        )
         request.last.invited = desk.invited
         code, coordinator = _run_coordinator(setup, request, opening, key, desk, download)
     if earlier and setup.folder and code == 2:
@@ -442,7 +449,7 @@ def _collect_inputs(
     config: Config, request: StartRequest, has_weights: bool = False
 ) -> dict[str, Any]:
     """Read the data and list the files; returns fields of ``RunOffer``, the ``stages`` that are
-    sent, and the ``download`` that can begin at once.
+    sent, the ``download`` that can begin at once, and whether the model ``has_kernels`` on the hub.
 
     ``has_weights`` says that the other machines have their layers of a stored run already.
     """
@@ -464,10 +471,14 @@ def _collect_inputs(
     has_own_head = None
     stages = None
     download = None
+    has_kernels = False
     if not request.script and KINDS[config.model.kind] in PRETRAINED:
         from thinwire.app.launch.transfer import packing
+        from thinwire.models.loading import list_hub_kernels, load_config
 
         index = [source.setting for source in sources].index("model.path")
+        with contextlib.suppress(OSError, ValueError):  # The ranks say why a model can't be read.
+            has_kernels = bool(list_hub_kernels(load_config(config.model.source)))
         has_own_head = packing.has_untied_head(config, has_data)
         if sources[index].is_sent:
             sources[index] = dataclasses.replace(sources[index], by_stage=True)
@@ -491,6 +502,7 @@ def _collect_inputs(
         "has_own_head": has_own_head,
         "stages": stages,
         "download": download,
+        "has_kernels": has_kernels,
         "revision": next(iter(commits), None),
     }
 

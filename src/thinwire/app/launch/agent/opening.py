@@ -27,7 +27,12 @@ from thinwire.app.config.address import (
 from thinwire.app.config.config import ConfigError, LinkConfig
 from thinwire.app.config.given import Given
 from thinwire.app.config.quantities import get_ports
-from thinwire.app.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
+from thinwire.app.config.requests import (
+    ArrangeRequest,
+    EvalRequest,
+    GenerateRequest,
+    StoredRunRequest,
+)
 from thinwire.app.launch.pairing import choosing, pairs
 from thinwire.app.launch.pairing.pairs import Pair
 from thinwire.app.launch.pairing.reception import Invitation, find_employer
@@ -109,6 +114,21 @@ class StartRequest:
     def measures_again(self) -> bool:
         """Whether the machines of a run that has begun are measured."""
         return self.rearranging is Rearranging.MEASURED
+
+    @property
+    def reads_stdin(self) -> bool:
+        """Whether the job has the user's input to itself, as a script or a chat does."""
+        job = self.stored_job
+        is_chat = isinstance(job, GenerateRequest) and job.converses and not job.serves
+        return is_chat or bool(self.script)
+
+    @property
+    def has_other_data(self) -> bool:
+        """Whether the job sends data that are not those of the run in ``resume``."""
+        job = self.stored_job
+        if not isinstance(job, EvalRequest):
+            return False
+        return bool(job.others or (job.data_name and not job.is_own_file))
 
 
 class Opening(NamedTuple):
@@ -194,10 +214,13 @@ def open_port(request: StartRequest, link: LinkConfig, may_ask: bool = True) -> 
 
     With ``may_ask``, the user is asked on a terminal before a new pair is chosen.
     """
-    if request.last.invited is None:
+    chosen = request.last.invited  # A server begins again, perhaps with nobody present.
+    if request.port is not None and request.stored_job is None:
+        chosen = request.port.opening.invited  # Training has chosen when it took its port.
+    if chosen is None:
         invited = choosing.choose_pairs(request.paired, _describe_need(request), may_ask)
-    else:  # A server begins again, perhaps with nobody present.
-        invited = [*filter(None, map(pairs.reload_pair, request.last.invited))]
+    else:
+        invited = [*filter(None, map(pairs.reload_same_pair, chosen))]
     if invited and not (request.address or request.listen or request.via):
         request = _meet_as_paired(request, invited[0])
     held = request.port and request.port.hand_over(request)
@@ -206,16 +229,12 @@ def open_port(request: StartRequest, link: LinkConfig, may_ask: bool = True) -> 
 
 def _describe_need(request: StartRequest) -> choosing.Need:
     info = RunInfo.read_if_any(request.resume) if request.resume else RunInfo()
-    job = request.stored_job
-    has_other_data = False
-    if isinstance(job, EvalRequest):
-        has_other_data = bool(job.others or (job.data_name and not job.is_own_file))
     return choosing.Need(
         request.nodes - 1,
         info.run,
         [pairs.clean_name(owner.host) for owner in info.placement.owners[1:]],
-        is_resumed=request.resume is not None and job is None,
-        has_other_data=has_other_data,
+        is_resumed=request.resume is not None and request.stored_job is None,
+        has_other_data=request.has_other_data,
     )
 
 
@@ -261,10 +280,9 @@ def _explain_taken_port(host: str, ports: Sequence[int], error: OSError) -> str:
     return f"{line}; {advice}"
 
 
-def print_awaited(opening: Opening, invitation: Invitation) -> None:
+def print_awaited(opening: Opening, invitation: Invitation, has_code: bool = False) -> None:
     """Name the paired machines, and show the line for others and what may keep them away."""
     request, invited, _, point = opening
-    choosing.warn_of_consent(invited, _describe_need(request))
     coming = [pair.name for pair in invited if invitation.is_dialled_by(pair)]
     for pair in invited:
         employer = find_employer(pair)
@@ -280,6 +298,8 @@ def print_awaited(opening: Opening, invitation: Invitation) -> None:
             change = f"{pair.name} dials {pair.address}, but this machine is now at {point.typed}"
             notify(f"note: {change}; if it does not come, {invitation.format_move(pair)}")
     command = f"thinwire join {shlex.quote(point.typed)} --key {invitation.key.text}"
+    if has_code:
+        command += " --allow-code"
     missing = request.nodes - 1 - len(coming)
     if coming and missing <= 0:
         notify(f"waiting for {listed(coming)}; a machine that is not paired can type: {command}")

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import os
 import re
-import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
-from thinwire.app.launch.pairing import pairs
-from thinwire.app.launch.pairing.pairs import IMPLIED, NO, UNASKED, YES, Pair
-from thinwire.utils.console import status_line
+from thinwire.app.launch.pairing import consent, pairs
+from thinwire.app.launch.pairing.pairs import NO, UNASKED, YES, Pair
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.screen import notify
-from thinwire.utils.console.words import shell_line
-
-_ANSWERS = {"y": YES, "yes": YES, "n": NO, "no": NO}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,7 +47,7 @@ def choose_pairs(names: str | None, need: Need, may_ask: bool = True) -> list[Pa
     Args:
         names: The value of ``--with``, if it is given.
         need: The machines that the command needs.
-        may_ask: Whether to ask on a terminal, and to store the consent.
+        may_ask: Whether to ask on a terminal, to store the consent, and to name skipped pairs.
     """
     staying = pairs.list_staying()
     if names is not None:
@@ -62,25 +55,29 @@ def choose_pairs(names: str | None, need: Need, may_ask: bool = True) -> list[Pa
         return [_confirm(pair) for pair in named] if may_ask else named
     earlier = [pair for pair in staying if need.has_trained(pair)]
     if not earlier:  # The run is older than the pair, or than the notes on shared runs.
-        earlier = [pair for pair in staying if pair.is_confirmed and pair.name in need.hosts]
+        earlier = [pair for pair in staying if pair.name in need.hosts]
     places = need.count
     if need.is_resumed:  # The run's machines that are not paired keep their places too.
         places -= max(0, len(need.hosts) - len(earlier))
 
-    def rate(pair: Pair) -> tuple[bool, bool, bool, bool, float]:
-        # Under 2b6fd98b, the newest pair came first.
-        age = -pair.time if pair.consent == IMPLIED else pair.time
-        is_later = pair.consent != IMPLIED
-        return need.lacks_consent(pair), pair not in earlier, not pair.is_confirmed, is_later, age
+    def rate(pair: Pair) -> tuple[bool, bool, bool, float]:
+        return need.lacks_consent(pair), pair not in earlier, not pair.is_confirmed, pair.time
 
     chosen: list[Pair] = []
+    skipped: list[Pair] = []
     for candidate in sorted(staying, key=rate):
         if len(chosen) >= (need.count if candidate in earlier else places):
             continue
-        must_ask = candidate.consent == UNASKED and need.lacks_consent(candidate)
-        pair = _ask_user(candidate) if must_ask and may_ask and _has_user() else candidate
-        if pair.consent != NO:
+        pair = candidate
+        if may_ask and pair.consent == UNASKED and need.lacks_consent(pair) and consent.has_user():
+            pair = consent.ask_and_wait(pair)
+        if need.lacks_consent(pair):
+            skipped.append(pair)
+        else:
             chosen.append(pair)
+    if may_ask and len(chosen) < need.count:
+        for pair in skipped:
+            _explain_skipping(pair)
     return chosen
 
 
@@ -99,44 +96,11 @@ def _confirm(pair: Pair) -> Pair:
     return pair if pair.is_confirmed else pairs.update_pair(pair, consent=YES)
 
 
-def _has_user() -> bool:
-    """Return whether somebody sees a question, and can answer it."""
-    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
-        return False
-    # A command in the background would be stopped as soon as it reads.
-    with contextlib.suppress(OSError):
-        if sys.platform != "win32":
-            return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    return True
-
-
-def _ask_user(pair: Pair) -> Pair:
-    """Ask whether a pair may get the data, and store the answer. Raises ConfigError."""
-    notify(f"{pair.name} is paired with this machine, but not confirmed yet")
-    answer = ""
-    while answer not in _ANSWERS:
-        question = f"May {pair.name} get the data of this and all later runs? [y/n] "
-        print(question, end="", file=sys.stderr, flush=True)
-        # It is read without a buffer, which would keep the next lines from a chat's worker.
-        line = os.read(sys.stdin.fileno(), 1024)
-        if not line:
-            print(file=sys.stderr)
-            raise ConfigError(f"nothing was sent; answer, or add --with {pair.name} or --with none")
-        status_line.STATE.is_in_line = False  # The user has ended the line.
-        answer = line.decode(errors="replace").strip().lower()
-    return pairs.update_pair(pair, consent=_ANSWERS[answer])
-
-
-def warn_of_consent(chosen: Sequence[Pair], need: Need) -> None:
-    """Name the pairs that get data without consent, and those that a no keeps from free places."""
-    for pair in filter(need.lacks_consent, chosen):
-        revoking = shell_line("thinwire", "pairs", "--revoke", pair.name)
-        notify(
-            f"warning: {pair.name} gets this command's data, although nobody here has confirmed "
-            f"that pair; add --with {pair.name} once to confirm it, or end it with: {revoking}"
-        )
-    if len(chosen) < need.count:
-        for pair in pairs.list_staying():
-            if pair.consent == NO:
-                advice = f"--with {pair.name} changes that"
-                notify(f"note: {pair.name} gets no data, since you have said no; {advice}")
+def _explain_skipping(pair: Pair) -> None:
+    reason = "you have not confirmed it, and there is no terminal at which to ask"
+    if pair.consent == NO:
+        reason = "you have said no"
+    notify(
+        f"note: {pair.name} is paired, but gets no data, since {reason}; to use it, start this "
+        f"command again, and add --with {pair.name}"
+    )

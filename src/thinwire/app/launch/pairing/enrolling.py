@@ -135,7 +135,7 @@ def _store_pair(
         address=point.typed,
         time=time.time(),
         first_key=key.run.hex(),
-        work_folder=earlier.work_folder if earlier else "",
+        work_folder=known.work_folder if known else "",  # It has the data of that machine.
         options=remembered,
     )
     pairs.save_pair(pair)

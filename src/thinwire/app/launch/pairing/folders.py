@@ -30,7 +30,7 @@ from thinwire.utils.units import bytes_text
 
 #: The folder with a record for each run, and a log for each job.
 JOBS = Path("thinwire-jobs")
-_RUNS = "runs"
+RUNS = "runs"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -113,7 +113,7 @@ def list_leftovers(pair: Pair) -> list[Leftover]:
     work = Path(pair.work_folder)
     records = read_records(work)
     contents = {}
-    for folder in sorted((work / _RUNS).glob("*-joined*")):
+    for folder in sorted((work / RUNS).glob("*-joined*")):
         record = records.get(work / locate_record(RunInfo.read_if_any(folder).run))
         if record is not None and is_result_elsewhere(folder, record):
             contents[folder] = "a finished run, whose result the other machine has got"
@@ -143,13 +143,3 @@ def describe_leftovers(pair: Pair) -> str:
     """Return the lines that name what is left on this machine, or "" if nothing is."""
     rows = [*format_leftovers(list_leftovers(pair))]
     return "\n".join(["left on this machine:", *rows]) if rows else ""
-
-
-def find_other_file(work: Path) -> str:
-    """Return the name of anything in a work folder but the folders of jobs, or ""."""
-    with contextlib.suppress(OSError):
-        others = {*work.iterdir()} - {work / JOBS, work / RECEIVED, work / _RUNS}
-        others |= {path for path in (work / _RUNS).glob("*") if not (path / CLAIM).exists()}
-        if others:
-            return printable(str(min(others).relative_to(work)))
-    return ""

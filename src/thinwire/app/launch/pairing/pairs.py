@@ -25,8 +25,8 @@ from thinwire.utils.disk import write_atomically
 from thinwire.utils.json_records import parse_record
 
 MAX_PAIRS = 64
-#: The values of ``Pair.consent``. It is implied for the pairs of 2b6fd98b, which did not ask.
-IMPLIED, UNASKED, YES, NO = "implied", "unasked", "yes", "no"
+#: The values of ``Pair.consent``.
+UNASKED, YES, NO = "unasked", "yes", "no"
 _MAX_NAME = 64
 _load_key = functools.lru_cache(MAX_PAIRS)(Key)  # Making a certificate takes milliseconds.
 
@@ -62,11 +62,11 @@ class Pair:
     meeting: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
     options: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
     shown: str = ""
-    consent: str = IMPLIED
+    consent: str = UNASKED
 
     @property
     def is_confirmed(self) -> bool:
-        return self.consent in (IMPLIED, YES)
+        return self.consent == YES
 
     @property
     def path(self) -> Path:
@@ -136,6 +136,12 @@ def reload_pair(pair: Pair) -> Pair | None:
         return pair
 
 
+def reload_same_pair(pair: Pair) -> Pair | None:
+    """Like ``reload_pair``, but also return None if a new pair has taken its id."""
+    stored = reload_pair(pair)
+    return stored if stored is not None and stored.secret == pair.secret else None
+
+
 def _read_pair(path: Path) -> Pair:
     pair = parse_record(Pair, json.loads(path.read_bytes()))
     parse(pair.address, may_be_here=True)
@@ -143,6 +149,8 @@ def _read_pair(path: Path) -> Pair:
     options.read_limits(pair.options)
     if not 0 <= pair.time < 1 << 33:
         raise ValueError("its time is no date")
+    if not pair.stays and pair.consent not in (YES, NO):  # Earlier releases had a further value.
+        pair = dataclasses.replace(pair, consent=UNASKED)
     return dataclasses.replace(pair, id=path.stem)
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from thinwire.app.config.address import parse
 from thinwire.app.launch.agent import versions
-from thinwire.app.launch.pairing import exchange, pairs
+from thinwire.app.launch.pairing import consent, exchange, pairs
 from thinwire.app.launch.pairing.exchange import Answer, Question
 from thinwire.app.launch.pairing.pairs import MAX_PAIRS, NO, UNASKED, Pair
 from thinwire.network.tls import dialling
@@ -93,6 +93,7 @@ class Reception:
         invitation: The command.
         invited: The pairs whose machines are told its key.
         on_hired: Is given the names of those that have come, whenever there is a further one.
+        may_ask: Whether stdin is free for the question about a new pair.
 
     Attributes:
         invited: These pairs, and those that have been made since.
@@ -104,12 +105,15 @@ class Reception:
         invitation: Invitation,
         invited: Sequence[Pair],
         on_hired: Callable[[list[str]], object] = list,
+        may_ask: bool = False,
     ) -> None:
         self.invited = [*invited]
         self.revoked: set[str] = set()
         self._invitation = invitation
         self._key = invitation.key
         self._on_hired = on_hired
+        self._may_ask = may_ask
+        self._asking = asyncio.Lock()  # An answer must belong to one question.
         self._hired: list[str] = []
         self._lines: dict[str, str] = {}  # the last one on each pair that has been heard of
         self._version = versions.get_versions()["thinwire"]
@@ -241,4 +245,12 @@ class Reception:
             f"{pair.name} is now paired, so later commands with --nodes need no key there; undo "
             f"that with: {shell_line('thinwire', 'pairs', '--revoke', pair.name)}"
         )
+        if self._may_ask:
+            spawn(self._ask_user(pair))
+        else:
+            consent.note_if_unanswered(pair)
         return pair
+
+    async def _ask_user(self, pair: Pair) -> None:
+        async with self._asking:
+            await consent.ask_during_run(pair)

@@ -6,10 +6,8 @@ import asyncio
 import contextlib
 import dataclasses
 import math
-import os
 import signal
 import socket
-import tempfile
 import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -24,6 +22,7 @@ from thinwire.app.launch.pairing import (
     options,
     pairs,
     tidying,
+    work_folder,
 )
 from thinwire.app.launch.pairing.exchange import Answer, Question, shorten
 from thinwire.app.launch.pairing.job_process import Ending, JobProcess
@@ -60,7 +59,7 @@ class StayRequest:
         point: The address of the other machine, or of its relay.
         options: The typed options, which replace those of the pair.
         forgotten: The names of the pair's options that are taken back.
-        out: The work folder, if it is typed.
+        out: The folder of ``--out``, if it is typed.
         is_verbose: Whether jobs write to the screen instead of a log.
     """
 
@@ -77,24 +76,6 @@ class StayRequest:
         return kept | dict(self.options)
 
 
-def choose_work_folder(out: str | None, pair: Pair | None) -> Path:
-    """Return the folder of ``--out``, or that of the pair, or else the working folder."""
-    with blame("can't find a work folder", OSError, RuntimeError):
-        if out is not None:
-            return Path(out).expanduser().absolute()
-        if pair is not None and pair.work_folder:
-            return Path(pair.work_folder)
-        # Jobs may read the work folder, so it must not be one with all files of the user.
-        is_too_wide = Path.home().resolve().is_relative_to(Path.cwd())
-        return Path.home() / "thinwire-work" if is_too_wide else Path.cwd()
-
-
-def _enter_work_folder(pair: Pair) -> None:
-    """Work in the pair's folder, which its owner may have deleted meanwhile. Raises OSError."""
-    Path(pair.work_folder, folders.JOBS).mkdir(parents=True, exist_ok=True)
-    os.chdir(pair.work_folder)
-
-
 @lasting()
 def stay(request: StayRequest, key: Key | None) -> int:
     """Pair with ``key`` if that is new, and then do one job after the other until a signal.
@@ -105,8 +86,8 @@ def stay(request: StayRequest, key: Key | None) -> int:
     point = request.point
     if key is not None:  # Such a line must not pair, and then fail.
         with blame("can't use the work folder", OSError):
-            work = choose_work_folder(request.out, enrolling.find_pair(point))
-            (work / folders.JOBS).mkdir(parents=True, exist_ok=True)
+            work = work_folder.choose_work_folder(request.out, enrolling.find_pair(point))
+            work_folder.check_work_folder(work)
     staying = _Staying(request)
     try:
         lock = _lock_folder(f"for-{pairs.clean_name(point.host.lower())}-{point.port}")
@@ -173,14 +154,17 @@ class _Staying:
     async def serve(self, key: Key | None) -> int:
         request = self._request
         pair = await enrolling.enrol(request.point, key, self._ask, self._complain)
-        work = choose_work_folder(request.out, pair)
+        work = work_folder.choose_work_folder(request.out, pair)
+        if pair.work_folder and Path(pair.work_folder) != work:
+            notify(f"the pair no longer works in {pair.work_folder}")
+            _print_leftovers(pair)
         merged = request.merge_options(pair)
         dropped = {name: x for name, x in pair.options.items() if merged.get(name) != x}
         pair = dataclasses.replace(pair, work_folder=str(work), options=merged)
         self._use_interface(pair.options)
         with blame("can't use the work folder", OSError):
-            _enter_work_folder(pair)
-            tempfile.TemporaryFile(dir=folders.JOBS).close()
+            work_folder.check_work_folder(work)
+            work_folder.enter_work_folder(pair)
         pairs.update_pair(pair, work_folder=pair.work_folder, options=pair.options)
         if dropped:
             notify(f"the pair no longer has {shell_line(*options.to_words(dropped))}")
@@ -248,7 +232,7 @@ class _Staying:
         self._woken_at = time.monotonic()
         if self._waiting is None and answer.version == self._question.version:
             with contextlib.suppress(OSError):  # The job says why it can't begin.
-                _enter_work_folder(pair)
+                work_folder.enter_work_folder(pair)
                 self._waiting = JobProcess(pair, self._request.is_verbose)
 
     def _discard_waiting(self) -> None:
@@ -314,7 +298,7 @@ class _Staying:
             stack.callback(lock.release)
             stack.enter_context(handle_signals(lambda signum, _: signals.append(signum)))
             with contextlib.suppress(OSError):  # The job says why it can't begin.
-                _enter_work_folder(pair)
+                work_folder.enter_work_folder(pair)
                 title = f"{shorten(answer.title)}, for {pair.name}"
                 (pairs.get_folder() / _JOB_LOCK / _JOB_TITLE).write_text(title, "utf-8", "replace")
             waiting = self._waiting
@@ -346,12 +330,6 @@ def _describe_pair(pair: Pair) -> Iterator[str]:
     work = pair.work_folder
     line = f"staying for {pair.name} at {pair.address}, with the work folder {work}"
     yield f"{line}; Ctrl-C ends that"
-    other = folders.find_other_file(Path(work))
-    if other:
-        yield (
-            f"note: the work folder has other files, such as {other}, and {pair.name} can read "
-            "them all; --out names another folder"
-        )
     widening = options.select_widening(pair.options)
     limits = {name: values for name, values in pair.options.items() if name not in widening}
     if limits:
@@ -369,7 +347,7 @@ def _delete_old_files(pair: Pair) -> None:
     wanted = [options.read_limits(other.options) for other in (pair, *sharing)]
     limits = Limits(max(each.runs for each in wanted), max(each.days for each in wanted))
     with contextlib.suppress(OSError):  # It is tried again after the next job.
-        _enter_work_folder(pair)
+        work_folder.enter_work_folder(pair)
         for line in tidying.delete_old_files(limits):
             notify(line)
 
