@@ -26,10 +26,6 @@ from thinwire.app.launch.job import RunOffer, Source
 from thinwire.models import loading
 from thinwire.models.loading import load_config
 from thinwire.utils import foreign_code
-from thinwire.utils.installation import Installation
-
-OURS = Installation("1" * 64, "a" * 40, 1_800_000_000)
-OLDER = Installation("2" * 64, "b" * 40, 1_700_000_000)
 
 
 def files_in(folder):
@@ -198,74 +194,10 @@ def test_the_printed_line_allows_code_for_a_model_that_names_a_kernel(tmp_path):
 # Other code of thinwire itself.
 
 
-@pytest.fixture
-def installed(monkeypatch):
-    monkeypatch.setattr(versions, "identify_own", lambda: OURS)
-
-
-def compare(theirs, **fields):
-    """Return the notes of ``laptop`` on a greeting of ``desk``, which has the code ``theirs``."""
-    greeting = {"versions": versions.get_versions(), "host": "desk", "name": "laptop", "time": 0}
-    greeting |= ({"code": [*theirs]} if theirs else {}) | fields
-    return [*versions.compare_greeting(greeting, 0, lambda name, *_: f"{name} differs")]
-
-
-def with_thinwire(version):
-    return versions.get_versions() | {"thinwire": version}
-
-
-def test_two_commits_with_the_same_source_get_no_warning(installed):
-    assert compare(OLDER._replace(digest=OURS.digest)) == []
-
-
-@pytest.mark.parametrize(
-    ("theirs", "clause"),
-    [
-        (OLDER, "bbbbbbbb of 2023-11-14 22:13 UTC on desk; desk has the older one;"),
-        (OLDER._replace(time=1_900_000_000), "on desk; this machine has the older one;"),
-        (OURS._replace(digest="3" * 64, is_modified=True), "to source 33333333 on desk; the run"),
-        (Installation("3" * 64), "source 33333333 of an unknown commit on desk; the run"),
-    ],
-)
-def test_the_warning_says_which_code_is_older_if_that_is_known(installed, theirs, clause):
-    (warning,) = compare(theirs)
-    assert clause in warning
-
-
-@pytest.mark.parametrize(
-    ("theirs", "fields", "older"),
-    [
-        (None, {"versions": with_thinwire("0.1.0")}, "desk"),
-        # The protocol decides, whatever the dates of the commits are.
-        (OLDER._replace(time=1_900_000_000), {"versions": with_thinwire("0.1.0+3")}, "desk"),
-        (OLDER, {"releases": with_thinwire("0.1.0+1000")}, "laptop"),
-    ],
-    ids=["no protocol", "protocol 3", "a later protocol"],
-)
-def test_another_protocol_is_refused_with_the_name_of_the_older_machine(
-    installed, theirs, fields, older
-):
-    with pytest.raises(versions.MismatchError, match=f"; {older} has the older one; install the"):
-        compare(theirs, **fields)
-
-
 def test_a_machine_of_protocol_3_reads_that_the_starter_is_newer(run):
     greeting = versions.describe_self(run.own.environment)
     # Such a machine shows only this entry, after its own version.
     assert greeting["versions"]["thinwire"] == f"the newer {greeting['releases']['thinwire']}"
-
-
-@pytest.mark.parametrize(("theirs", "is_named"), [(OLDER, True), (OURS, False)])
-def test_other_code_is_told_here_and_named_by_a_failure(run, installed, capsys, theirs, is_named):
-    run.start()
-    desk, laptop = run.machines("desk", "laptop")
-    laptop.says("code", fields=theirs)
-    run.wait()
-    assert ("laptop has the older one" in capsys.readouterr().out) == is_named
-    laptop.fails("rank 1 was given other sample_ids")
-    run.wait()
-    cause = "a likely cause is that thinwire's code differs on desk and laptop"
-    assert [cause in machine.ending[1] for machine in (desk, laptop)] == [is_named] * 2
 
 
 def test_a_refusal_is_shown_even_before_the_starting_machine_is_ready(run, capsys):

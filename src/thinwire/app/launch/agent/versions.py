@@ -83,7 +83,7 @@ def compare_greeting(
 
 
 def format_other_version(ours: str, theirs: str, host: str) -> str:
-    """Return the line for a paired machine, or one under torchrun, with another version of thinwire."""
+    """Return the line for a paired machine, or one under torchrun, that has other code."""
     order = _parse_protocol(ours) - _parse_protocol(theirs)
     difference = f"thinwire is {ours} here and {printable(theirs[:_MAX_CHARS])} on {host}"
     return f"{difference}{_format_older(order, 'this machine', host)}; {_REMEDY}"
