@@ -11,7 +11,7 @@ import pytest
 from tests.app.launch import scripted
 from tests.app.launch.scripted import ARRANGE, HERE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
 from thinwire.app.config import by_name
-from thinwire.app.launch.agent import by_address, keys, meeting
+from thinwire.app.launch.agent import by_address, meeting
 from thinwire.app.launch.coordinator import log, phases
 from thinwire.app.launch.job import RunOffer
 from thinwire.app.runs.run_info import RunInfo
@@ -564,14 +564,6 @@ def test_the_loss_and_the_return_of_a_relay_are_each_said_once(capsys):
     lost, back = capsys.readouterr().err.splitlines()
     assert "check that thinwire relay runs there" in lost
     assert back == "thinwire: the relay is back"
-
-
-def test_a_resumed_run_has_the_key_that_only_its_owner_can_read(tmp_path, monkeypatch):
-    monkeypatch.delenv("THINWIRE_KEY", raising=False)
-    key = keys.load_or_create_key(None)
-    meeting._write_secret(tmp_path / "key", key.text)
-    assert keys.load_or_create_key(tmp_path).text == key.text
-    assert (tmp_path / "key").stat().st_mode & 0o777 == 0o600
 
 
 def test_the_verbose_line_that_resumes_a_run_repeats_how_the_machines_meet(monkeypatch):

@@ -23,6 +23,7 @@ from thinwire.app.launch.agent import keys, meeting
 from thinwire.app.runs import out_folder, run_folder
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.disk import write_json
 
 TOKEN = "a-token-of-this-test"
@@ -82,19 +83,48 @@ def test_damaged_options_are_refused_in_one_line(folder, stored, capsys):
     assert capsys.readouterr().err == f"thinwire: error: {folder / 'run.json'} is damaged\n"
 
 
-def test_a_token_is_kept_for_its_owner_and_for_its_relay_only(folder):
-    (folder / "relay-token").touch(0o644)
+def test_a_moved_run_has_its_secrets_which_only_the_configuration_holds(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.delenv("THINWIRE_KEY", raising=False)
+    folder = run_folder.create_new_run_folder(Config(out=str(tmp_path / "run")))
+    key = keys.load_or_create_key(folder).text
     meeting._save_connection_options(folder, meeting.StartRequest(2, via="Relay", token=TOKEN))
-    assert (folder / "relay-token").stat().st_mode & 0o777 == 0o600
-    assert [file.name for file in folder.iterdir() if TOKEN in file.read_text()] == ["relay-token"]
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    (file,) = (path for path in files if key in path.read_text() or TOKEN in path.read_text())
+    assert file.is_relative_to(tmp_path / "config")
+    assert file.stat().st_mode & 0o777 == 0o600
+    folder = folder.rename(tmp_path / "moved")
+    assert keys.load_or_create_key(folder).text == key
     tokens = [keys.load_relay_token(folder, via) for via in ("relay:29500", "relay:1", "other")]
     assert tokens == [TOKEN, "", ""]
 
 
-def test_a_run_that_has_not_begun_leaves_no_token_in_the_way(folder):
-    meeting._save_connection_options(folder, meeting.StartRequest(2, via="relay", token=TOKEN))
-    run_folder.clear_if_unstarted(folder)
-    assert not [*folder.iterdir()]
+def test_an_old_folder_loses_its_secrets_and_does_not_choose_the_key(folder, monkeypatch):
+    monkeypatch.delenv("THINWIRE_KEY", raising=False)
+    (folder / "key").write_text(KEY)
+    write_json(folder / "relay-token", {"relay": "relay:29500", "token": TOKEN})
+    options_after(folder)
+    assert not {"key", "relay-token"} & {path.name for path in folder.iterdir()}
+    assert StoredRun(folder).has_invited
+    assert keys.load_relay_token(folder, "relay") == TOKEN
+    assert keys.load_or_create_key(folder).text == keys.load_or_create_key(folder).text != KEY
+
+
+@pytest.mark.parametrize("option", ["via", "address"])
+def test_a_host_that_only_the_folder_names_has_to_be_typed_once(folder, option):
+    address = "192.0.2.1:7000"  # No machine has it.
+    RunInfo.update(folder, meeting={option: address})
+    write_json(folder / "relay-token", {"relay": address, "token": TOKEN})
+    with pytest.raises(ConfigError, match=f"add --{option} {address} once"):
+        options_after(folder)
+    typed = options_after(folder, **{option: address})
+    meeting._save_connection_options(folder, meeting.StartRequest(2, **typed))
+    assert options_after(folder)[option] == address
+
+
+def test_an_address_of_this_machine_need_not_be_typed(folder):
+    RunInfo.update(folder, meeting={"address": "127.0.0.1:7000"})
+    assert options_after(folder) == {"address": "127.0.0.1:7000"}
 
 
 def test_only_an_unfinished_run_in_the_way_is_offered_for_resuming(folder):

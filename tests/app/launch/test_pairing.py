@@ -22,11 +22,12 @@ from thinwire.app.cli import main
 from thinwire.app.config.address import MeetingPoint
 from thinwire.app.config.config import ConfigError, LinkConfig
 from thinwire.app.config.requests import EvalRequest, as_json
-from thinwire.app.launch.agent import keys, meeting, opening, versions
+from thinwire.app.launch.agent import kept_meeting, keys, meeting, opening, versions
 from thinwire.app.launch.pairing import choosing, consent, exchange, pairs, reception, waking
 from thinwire.app.launch.pairing.choosing import Need
 from thinwire.app.launch.pairing.pairs import NO, UNASKED, YES
 from thinwire.app.runs import out_folder
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.relay import Relay
@@ -98,7 +99,8 @@ def test_only_the_user_can_read_a_pair():
 def test_a_revoked_machine_is_refused_and_the_run_that_it_knows_gets_a_new_key(tmp_path):
     secret, first = pair()
     other, _ = pair(exchange.Question("id-2", "cellar", "office"))
-    (tmp_path / "key").write_text(first.text)
+    RunInfo.create(tmp_path)
+    kept_meeting.keep_key(tmp_path, first.text)
     assert keys.load_or_create_key(tmp_path).text == first.text
     assert main(["pairs", "--revoke", "ATTIC"]) == 0
     with pytest.raises(dialling.WrongKey):
@@ -108,9 +110,12 @@ def test_a_revoked_machine_is_refused_and_the_run_that_it_knows_gets_a_new_key(t
     assert ask(Key(), other).key
 
 
-def test_with_a_pair_the_key_in_a_run_folder_opens_no_chat(tmp_path):
+def test_the_key_of_a_run_opens_no_job_with_other_data_and_with_a_pair_no_chat(tmp_path):
     stored = Key()
-    (tmp_path / "key").write_text(stored.text)
+    RunInfo.create(tmp_path, meeting={})
+    kept_meeting.keep_key(tmp_path, stored.text)
+    request = meeting.StartRequest(2, resume=tmp_path, stored_job=EvalRequest(data_name="other"))
+    assert meeting._choose_key(request).text != stored.text
     request = meeting.StartRequest(2, resume=tmp_path, stored_job=meeting.GenerateRequest(""))
     assert meeting._choose_key(request).text == stored.text
     pair()

@@ -21,7 +21,7 @@ from tests.ports import reserve_port
 from thinwire.app.cli.join import join
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
-from thinwire.app.launch.agent import meeting
+from thinwire.app.launch.agent import kept_meeting
 from thinwire.app.launch.job import Job, RunOffer
 from thinwire.app.launch.local import workers
 from thinwire.app.runs.run_info import RunInfo
@@ -461,16 +461,17 @@ def test_a_join_refuses_a_limit_that_is_no_time(option):
         join(["127.0.0.1", "--key=none", option])
 
 
-def test_a_resume_on_a_full_disk_keeps_the_key(tmp_path, monkeypatch):
-    meeting._write_secret(tmp_path / "key", "the-key")
+def test_a_resume_on_a_full_disk_keeps_the_key(tmp_path, monkeypatch, capsys):
+    RunInfo.create(tmp_path)
+    kept_meeting.keep_key(tmp_path, "the-key")
 
     def refuse(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as full:
         full.setattr(os, "open", refuse)
-        meeting._write_secret(tmp_path / "key", "the-key")
-    assert (tmp_path / "key").read_text() == "the-key\n"
+        kept_meeting.keep_key(tmp_path, "the-key")
+    assert (kept_meeting.read_kept(tmp_path).key, capsys.readouterr().err) == ("the-key", "")
 
 
 # With processes.

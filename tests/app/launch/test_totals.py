@@ -96,7 +96,7 @@ def test_a_rank_that_dials_again_after_leaving_keeps_its_bytes(run):
 
 
 @pytest.mark.long
-def test_a_resumed_run_keeps_its_key(tmp_path):
+def test_a_resumed_run_keeps_its_key_which_no_file_of_its_folder_has(tmp_path):
     with Cluster(tmp_path) as cluster:
         first = cluster.train("--steps=100000")
         second = cluster.join()
@@ -106,4 +106,6 @@ def test_a_resumed_run_keeps_its_key(tmp_path):
         again = cluster.typed("first", "start", "--resume=run", THINWIRE_KEY="")
         cluster.until(lambda: "--key" in again.err.read_text())
         keys = {re.search(r"--key (\w+)", one.err.read_text())[1] for one in (first, again)}
-        assert (len(keys), (cluster.run / "key").stat().st_mode & 0o777) == (1, 0o600)
+        (key,) = keys
+    contents = [path.read_bytes() for path in cluster.run.rglob("*") if path.is_file()]
+    assert not any(key.encode() in content for content in contents)

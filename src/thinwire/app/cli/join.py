@@ -20,7 +20,7 @@ from thinwire.app.data import files
 from thinwire.app.launch import preparing
 from thinwire.app.launch.agent import keys
 from thinwire.app.launch.local import processes
-from thinwire.app.launch.pairing import pairs, staying
+from thinwire.app.launch.pairing import staying
 from thinwire.app.launch.pairing.options import (
     ALLOW_CODE,
     ALLOW_FOLDER,
@@ -32,6 +32,7 @@ from thinwire.app.launch.pairing.options import (
 from thinwire.app.planning.resolve import consistency, device
 from thinwire.network.tls.key import KEY_VARIABLE, Key
 from thinwire.utils import confinement, foreign_code, installation
+from thinwire.utils.config_folder import find_config_folder
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.parser import Parser, within
 from thinwire.utils.console.screen import show_torch_loading
@@ -233,4 +234,4 @@ def _confine(folders: Sequence[str]) -> None:
         from huggingface_hub import constants
 
         allowed.append(Path(constants.HF_HUB_CACHE))
-    confinement.confine(allowed, pairs.get_folder())
+    confinement.confine(allowed, find_config_folder())

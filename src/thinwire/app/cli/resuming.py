@@ -10,6 +10,7 @@ from typing import Any
 
 from thinwire.app.config import plugins
 from thinwire.app.config.config import PipelineConfig
+from thinwire.app.launch.agent import kept_meeting
 from thinwire.app.launch.local import launcher, processes
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import blame
@@ -46,6 +47,7 @@ def _prepare_folder(folder: Path, typed: Mapping[str, Any]) -> None:
         return
     with blame(f"--resume {folder}", OSError):
         close_folder(folder)  # An earlier release, or a copy, may have left it open.
+    kept_meeting.remove_old_secrets(folder)
     plugins.allow(run.info.run, typed.get("plugin", ()))
     if not (run.has_moved or run.info.branch):
         return

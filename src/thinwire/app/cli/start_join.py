@@ -24,7 +24,7 @@ from thinwire.app.config.field import Role
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
 from thinwire.app.launch import preparing
-from thinwire.app.launch.agent import keys
+from thinwire.app.launch.agent import kept_meeting, keys
 from thinwire.app.launch.agent.opening import HeldPort, LastMeeting, StartRequest
 from thinwire.app.launch.messages import show_activity
 from thinwire.app.launch.script import entry_point
@@ -202,15 +202,19 @@ def restore_network_options(
     An option that is given replaces the stored one, and those that contradict it.
 
     Raises:
-        ConfigError: The stored options are damaged.
+        ConfigError: The stored options are damaged, or name a host that the user has not.
     """
     stored = RunInfo.read(folder).meeting or {}
+    kept_meeting.remove_old_secrets(folder)
     saved = {name: stored[name] for name in ("address", "listen", "via", "send") if name in stored}
     if "via" in options:
         saved.pop("address", None)
         saved.pop("listen", None)
     if "address" in values or "listen" in options:
         saved.pop("via", None)
+    for name in ("address", "via"):
+        if name in saved and name not in values and name not in options:
+            kept_meeting.check_address(folder, name, saved[name])
     if "address" in saved:
         saved |= _override_stored_port(saved, values.get("address"), options.get("listen"))
         # Unlike the others, this option is a setting.

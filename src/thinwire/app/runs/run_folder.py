@@ -25,7 +25,7 @@ from thinwire.app.runs.held_out import HELD_OUT
 from thinwire.app.runs.kept_data import KEPT_DATA
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES
 from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
-from thinwire.app.runs.stored_run import KEY_FILE, TOKEN_FILE, StoredRun
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.runs.stored_settings import KEPT
 from thinwire.utils.console.details import DETAILS_FILE
 from thinwire.utils.lock import LOCK_FILE, FolderInUseError, FolderLock, is_held
@@ -161,7 +161,7 @@ def clear_if_unstarted(folder: Path, keeps_log: bool = False) -> None:
     The same command can then be typed again, also if the folder keeps its log for a bug report.
     """
     paths = [path for path in folder.iterdir() if not (keeps_log and path.name == DETAILS_FILE)]
-    prepared = {RUN_FILE, LOG_FILE, DETAILS_FILE, CONFIG_FILE, KEPT, KEY_FILE, TOKEN_FILE}
+    prepared = {RUN_FILE, LOG_FILE, DETAILS_FILE, CONFIG_FILE, KEPT}
     prepared |= {KEPT_DATA, KEPT_SAMPLES, HELD_OUT, BASE_ROWS}
     if {path.name for path in paths} <= prepared:
         _delete_paths(paths)

@@ -20,9 +20,8 @@ from thinwire.utils.disk import write_json
 
 #: The run folder of a machine that has joined has this subfolder.
 CLAIM = ".joined"
-#: That of the machine that has started a run for others has this file.
-KEY_FILE = "key"
-TOKEN_FILE = "relay-token"
+#: Under earlier releases, that of the machine that has started a run for others had this file.
+OLD_KEY_FILE = "key"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -55,7 +54,7 @@ class StoredRun:
     @property
     def has_invited(self) -> bool:
         """Whether this machine has started the run for others to join."""
-        return (self.folder / KEY_FILE).exists()
+        return self.info.meeting is not None or (self.folder / OLD_KEY_FILE).exists()
 
     @property
     def is_result_elsewhere(self) -> bool:

@@ -1,17 +1,15 @@
-"""Finds the key of a run: one that is typed, one that a run folder has, or a new one."""
+"""Finds the key of a run: one that is typed, one that is kept for it, or a new one."""
 
 from __future__ import annotations
 
-import contextlib
 import getpass
-import json
 import os
 import sys
 from pathlib import Path
 
-from thinwire.app.config.address import parse
+from thinwire.app.launch.agent import kept_meeting
+from thinwire.app.launch.agent.kept_meeting import normalize_address
 from thinwire.app.launch.pairing import pairs
-from thinwire.app.runs.stored_run import KEY_FILE, TOKEN_FILE
 from thinwire.network.tls.key import KEY_VARIABLE, Key, is_weak
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.screen import notify
@@ -36,7 +34,10 @@ def read_optional_key() -> Key | None:
 
 
 def load_or_create_key(folder: Path | None) -> Key:
-    """Return the key that the environment names, or that of the run in ``folder``, or a new one."""
+    """Return the key that the environment names, or that of the run in ``folder``, or a new one.
+
+    The run keeps a new one.
+    """
     key = None
     if os.environ.get(KEY_VARIABLE):
         key = _parse_or_generate_key(os.environ[KEY_VARIABLE])
@@ -44,31 +45,26 @@ def load_or_create_key(folder: Path | None) -> Key:
             raise ConfigError(f"{KEY_VARIABLE} is easy to guess; leave it out to get a random key")
     elif folder is not None:
         try:
-            key = Key((folder / KEY_FILE).read_text("ascii"))
+            key = Key(kept_meeting.read_kept(folder).key)
         except (OSError, ValueError):
-            notify(f"note: there is no key in {folder / KEY_FILE}, so the run gets a new one")
+            notify(f"note: you have no key for {folder} on this machine, so the run gets a new one")
     if key is not None and pairs.is_key_revoked(key):
         notify("note: a revoked machine knows its key, so the run gets a new one")
         key = None
-    return key or _parse_or_generate_key(None)
+    if key is None:
+        key = _parse_or_generate_key(None)
+        if folder is not None:
+            kept_meeting.keep_key(folder, key.text)
+    return key
 
 
 def load_relay_token(folder: Path | None, via: str) -> str:
     """Return the token that the run in ``folder`` or a pair has kept for a relay, or else ""."""
-    relay = normalize_relay(via)
-    if folder is not None:
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
-            secret = json.loads((folder / TOKEN_FILE).read_bytes())
-            if secret["relay"] == relay:
-                return str(secret["token"])
+    relay = normalize_address(via)
+    tokens = {} if folder is None else kept_meeting.read_kept(folder).tokens
     meetings = (pair.meeting for pair in pairs.list_staying() if "via" in pair.meeting)
-    return next((m.get("token", "") for m in meetings if normalize_relay(m["via"]) == relay), "")
-
-
-def normalize_relay(via: str) -> str:
-    """Return one spelling of a relay's address, in which the default port is written out."""
-    point = parse(via, "--via", may_be_here=True)
-    return f"{point.host.lower()}:{point.port}"
+    paired = (m.get("token", "") for m in meetings if normalize_address(m["via"]) == relay)
+    return tokens.get(relay) or next(paired, "")
 
 
 def _prompt_for_key(remark: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import json
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -30,7 +29,7 @@ from thinwire.app.config.requests import (
     as_json,
 )
 from thinwire.app.launch import preparing
-from thinwire.app.launch.agent import keys
+from thinwire.app.launch.agent import kept_meeting, keys
 from thinwire.app.launch.agent.environment import Environment, preload_and_check
 from thinwire.app.launch.agent.guest import list_code
 from thinwire.app.launch.agent.joiner import Joiner
@@ -57,7 +56,7 @@ from thinwire.app.planning.resolve.resolve import Launcher, resolve
 from thinwire.app.runs import kept_data, out_folder
 from thinwire.app.runs.earlier_options import EarlierOptions
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.runs.stored_run import KEY_FILE, TOKEN_FILE, StoredRun
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.base import Data, share_models
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key
@@ -162,10 +161,11 @@ def _choose_key(request: StartRequest) -> Key:
     if request.last.key is not None and not pairs.is_key_revoked(request.last.key):
         return request.last.key
     folder = request.resume
-    # Run folders get shared, so their key opens no later job of a machine that has pairs.
+    # A run's guests know its key, so that opens no job with other data, or that is for a pair.
     if request.stored_job and folder:
-        has_key = StoredRun(folder).has_invited
-        folder = folder if has_key and not pairs.list_staying() else None
+        is_private = request.has_other_data or pairs.list_staying()
+        if is_private or not StoredRun(folder).has_invited:
+            folder = None
     return keys.load_or_create_key(folder)
 
 
@@ -187,10 +187,11 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     offer, stages = _build_offer(fields, request)
     if request.stored_job and request.resume:  # By these, the others find their run folders.
         offer = _name_run(offer, request.resume)
+        kept_meeting.keep_address(request.resume, request.address, request.via, request.token)
     if request.script or request.is_doctor or request.stored_job:
         return Setup(offer, request.nodes, None, TrafficTotals({}), lambda _: offer.again, stages)
     folder = request.resume or run_folder.create_new_run_folder(offer.config)
-    _write_secret(folder / KEY_FILE, key.text)
+    kept_meeting.keep_key(folder, key.text)
     _save_connection_options(folder, request)
     assert request.scratch is not None
     kept_data.store_kept_data(request.scratch, folder)
@@ -393,23 +394,7 @@ def _save_connection_options(folder: Path, request: StartRequest) -> None:
     # An empty --send is stored too, or finetune would resume with its default, which sends files.
     options = {"send": ""} | _connection_options(request)
     RunInfo.record_launch(folder, command=request.command, meeting=options)
-    if request.via:
-        secret = {"relay": keys.normalize_relay(request.via), "token": request.token}
-        _write_secret(folder / TOKEN_FILE, json.dumps(secret))
-
-
-def _write_secret(path: Path, line: str) -> None:
-    """Write a file that only its owner can read. Raises ConfigError."""
-    with contextlib.suppress(OSError):  # A copy of a run folder may have lost the mode.
-        path.chmod(0o600)
-        # On a full disk, writing it again would lose the key with which the others wait.
-        if path.read_bytes().splitlines() == [line.encode()]:
-            return
-    try:
-        with open(path, "w", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.write(f"{line}\n")
-    except OSError as error:
-        raise ConfigError(f"can't write {path}: {error.strerror}") from None
+    kept_meeting.keep_address(folder, request.address, request.via, request.token)
 
 
 def _build_offer(

@@ -13,7 +13,7 @@ from pathlib import Path, PurePath
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.runs.run_info import RUN_FILE, RunInfo
-from thinwire.app.runs.stored_run import KEY_FILE, StoredRun
+from thinwire.app.runs.stored_run import OLD_KEY_FILE, StoredRun
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.units import bytes_text
@@ -92,7 +92,7 @@ def _resolve_inside(folder: Path, requested: Path) -> Path:
 
 def _find_private_ancestor(path: Path, root: Path, is_run: Callable[[Path], bool]) -> Path | None:
     """Return the hidden file or folder, the run folder or the key that ``path`` is or lies in."""
-    if path == root / KEY_FILE and is_run(root):
+    if path == root / OLD_KEY_FILE and is_run(root):
         return path
     current = root
     for part in path.relative_to(root).parts:
