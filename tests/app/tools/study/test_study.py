@@ -215,7 +215,7 @@ def test_a_report_says_if_the_results_have_other_settings(tmp_path, capsys):
     words = ["aq-sgd", "--report", "--out", str(tmp_path), "--set", "model.path=mine"]
     assert study_command.run(words) == 0
     output = capsys.readouterr()
-    assert "have other settings; give the same --set" in output.err
+    assert "have other data or settings; give the same --set" in output.err
     assert "model.path=mine, " in output.out
 
 

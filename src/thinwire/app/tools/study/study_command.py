@@ -120,7 +120,7 @@ def _findings(options: Options, runner: Runner) -> dict[str, Any]:
     if any(plan["runs"] or plan["failed"] for plan in document["plans"]):
         write(options.folder, document, options.grid, results, best)
     elif results:
-        note = f"the results in {options.folder} have other settings; give the same --set again"
+        note = f"the results in {options.folder} have other data or settings; give the same --set"
         print(f"note: {note}", file=sys.stderr)
     return document
 
