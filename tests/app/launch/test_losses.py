@@ -4,12 +4,14 @@ import json
 import os
 import signal
 import statistics
+from functools import partial
 
 import pytest
 
 from tests import forks
 from tests.app.pooled_runs import TINY, digests, text_in
 from tests.chaos import Cluster
+from tests.released import tap
 from thinwire.app.runs.metrics import read_metrics
 
 THREE = ["--parallel.data=3", "--train.batch=12", "--pipeline.microbatches=2", "--train.warmup=0"]
@@ -54,6 +56,80 @@ def test_a_run_keeps_going_without_a_killed_rank_and_resumes_with_it(words, kill
     assert (summary["lost_replicas"], summary["steps"]) == ([lost], 40)
     resumed = forks.done("train", "--resume=run", "--steps=42", cwd=folder)
     assert "goes on after step 40" in resumed.stdout
+
+
+@pytest.fixture
+def note_samples(tmp_path, monkeypatch):
+    """A function after which the commands note their samples, in the folder that it returns."""
+
+    def begin_notes(name):
+        (notes := tmp_path / f"notes-{name}").mkdir()
+        monkeypatch.setattr(forks, "command", partial(tap.run_command, notes, ""))
+        return notes
+
+    return begin_notes
+
+
+def train_with_all_replicas(folder, note_samples, *words):
+    """Return the digests of the samples of each step, and the records of these steps."""
+    notes = note_samples("all")
+    forks.done("train", *TINY, *words, f"--data.path={text_in(folder)}", "--out=all", cwd=folder)
+    return tap.read_batches(notes), [x for x in read_metrics(folder / "all") if "loss" in x]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--parallel.data=4", "--train.batch=16", "--parallel.sync-every=4"],
+        [*THREE, "--parallel.keep-going", "--parallel.pipeline=2", "--forward=delta(int4)"],
+        [*THREE, "--parallel.keep-going", "--parallel.shares=2,2,8", "--gradients=liec(int8)"],
+    ],
+    ids=["local steps", "pipelines", "unequal shares"],
+)
+def test_empty_slots_leave_no_sample_out(words, cluster, note_samples):
+    words = ["--parallel.pipeline=1", *words]
+    samples, records = train_with_all_replicas(cluster.folder, note_samples, *words)
+    notes = note_samples("two")
+    cluster.completes(cluster.train("--nodes=2", *words), cluster.join())
+    assert tap.read_batches(notes) == samples
+    tokens = [record["tokens"] for record in read_metrics(cluster.run) if "loss" in record]
+    assert tokens == [record["tokens"] for record in records]
+    # An untrained model has the loss ln 256 for each byte, whoever has computed it.
+    assert cluster.losses()[0] == pytest.approx(records[0]["loss"], rel=0.05)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("words", [[], ["--parallel.sync-every=4"]], ids=["gradients", "local"])
+def test_the_others_train_on_the_samples_of_a_lost_replica(words, cluster, note_samples):
+    words = [*THREE, *words, "--parallel.pipeline=1", "--parallel.keep-going", "--steps=60"]
+    samples, _ = train_with_all_replicas(cluster.folder, note_samples, *words)
+    notes = note_samples("lost")
+    data = f"--data.path={text_in(cluster.folder)}"
+    (cluster.folder / "first").mkdir()
+    process = forks.thinwire(
+        "train", *TINY, *words, data, "--out=run", cwd=cluster.folder / "first"
+    )
+    cluster.started.append(cluster.enter_context(process))
+    cluster.until(cluster.losses)
+    os.kill(max(forks.descendants(process.pid)), signal.SIGKILL)
+    cluster.completes(process)
+    (lost_in,) = (x["step"] for x in read_metrics(cluster.run) if "lost_replicas" in x)
+    assert lost_in < 60
+    assert tap.read_batches(notes)[lost_in:] == samples[lost_in:]
+
+
+@pytest.mark.long
+def test_a_run_with_an_empty_slot_resumes_to_the_bit(cluster, tmp_path):
+    words = ["--nodes=2", *THREE, "--parallel.pipeline=2", "--parallel.sync-every=4", "--steps=24"]
+    machines = cluster.train(*words), cluster.join()
+    cluster.until(cluster.losses)
+    machines[0].send_signal(signal.SIGINT)
+    assert [machine.wait(60) for machine in machines] == [130] * 2, cluster.shown()
+    cluster.completes(cluster.start("--resume=run", "--nodes=2"), cluster.join())
+    with Cluster(tmp_path / "whole") as whole:
+        whole.completes(whole.train(*words), whole.join())
+        assert cluster.losses() == whole.losses()
 
 
 @pytest.mark.long

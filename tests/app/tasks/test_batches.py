@@ -21,6 +21,19 @@ def test_each_epoch_visits_each_sample_once_in_an_order_of_its_own() -> None:
     assert not torch.equal(first, batches.epoch_order(100, 1, 0))
 
 
+@given(shares=st.lists(st.integers(1, 9), min_size=2, max_size=6), choices=st.data())
+def test_the_present_replicas_take_each_sample_of_a_step_once(shares, choices) -> None:
+    slots = st.sampled_from(range(len(shares)))
+    members = choices.draw(st.lists(slots, min_size=1, max_size=len(shares) - 1, unique=True))
+    drawn = torch.arange(sum(shares)).split(shares)
+    taken = batches.share_among_present(drawn, shares, members)
+    assert sorted(torch.cat([*taken.values()]).tolist()) == [*range(sum(shares))]
+    for replica in members:
+        assert torch.equal(taken[replica][: shares[replica]], drawn[replica])
+        fair = sum(shares) * shares[replica] / sum(shares[k] for k in members)
+        assert abs(len(taken[replica]) - fair) < 1
+
+
 @given(count=st.integers(4, 100), batch=st.integers(4, 20), least=st.integers(1, 4))
 def test_only_a_rest_that_is_too_small_is_left_out(count: int, batch: int, least: int) -> None:
     course = batches.BatchSampler(count, batch, least)

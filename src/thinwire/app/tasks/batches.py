@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -397,6 +398,21 @@ class BatchSampler:
         if not is_sharded or (self.is_shuffled and not epoch):
             return shards
         return [shard[epoch_order(len(shard), self.seed, epoch)] for shard in shards]
+
+
+def share_among_present(
+    drawn: Sequence[Tensor], shares: Sequence[int], members: Sequence[int]
+) -> dict[int, Tensor]:
+    """Return the samples of a step by replica, if only the ``members`` are present.
+
+    Each keeps those that were ``drawn`` for it, which its links may have cached, and takes some of
+    the absent replicas' samples, in proportion to its share.
+    """
+    present = sorted(members)
+    orphans = torch.cat([x for replica, x in enumerate(drawn) if replica not in present])
+    *ends, total = itertools.accumulate(shares[replica] for replica in present)
+    taken = orphans.tensor_split([len(orphans) * end // total for end in ends])
+    return {k: torch.cat([drawn[k], x]) for k, x in zip(present, taken, strict=True)}
 
 
 def iter_eval_batches(

@@ -27,7 +27,14 @@ from thinwire.app.planning.threads import count_idle_threads
 from thinwire.app.planning.waiting import wait_for_all_ranks
 from thinwire.app.runs.checkpoint import checkpoint_part, weights
 from thinwire.app.tasks.base import IGNORED, Data, Model, Task, list_stages
-from thinwire.app.tasks.batches import Batch, BatchSampler, SampleLengths, Samples, Splits
+from thinwire.app.tasks.batches import (
+    Batch,
+    BatchSampler,
+    SampleLengths,
+    Samples,
+    Splits,
+    share_among_present,
+)
 from thinwire.app.tasks.microbatches import (
     Microbatching,
     Shape,
@@ -65,11 +72,15 @@ class ReplicaBatch(NamedTuple):
         epoch: The epoch, from 0.
         indices: The indices of the samples.
         num_targets: The number of valid targets in the batches of all replicas.
+        drawn: The samples that the sampler has drawn for each replica.
+        is_part: Whether this is only a part of the step, as ``Run.split_into_updates`` makes them.
     """
 
     epoch: int
     indices: Tensor
     num_targets: int
+    drawn: tuple[Tensor, ...] = ()
+    is_part: bool = False
 
 
 @dataclass(frozen=True)
@@ -144,7 +155,8 @@ class Run:
 
     def iter_batches(self, done: int = 0) -> Iterator[ReplicaBatch]:
         """Yield this replica's batches after the first ``done`` steps, without end."""
-        for epoch, indices in self.sampler.iter_steps(done):
+        for epoch, drawn in self.sampler.iter_steps(done):
+            indices = drawn
             if self._divides_by_tokens:
                 samples_of_step = torch.cat(indices)
                 indices = tuple(
@@ -159,14 +171,38 @@ class Run:
                 )
             else:
                 targets = self.samples.training.count_targets(torch.cat(indices))
-            yield ReplicaBatch(epoch, indices[self.place.data_shard], targets)
+            yield ReplicaBatch(epoch, indices[self.place.data_shard], targets, drawn)
+
+    def split_into_updates(self, batch: ReplicaBatch, members: list[int]) -> list[ReplicaBatch]:
+        """Return this replica's batch for each update of the weights in a step.
+
+        A step has the same samples whichever ``members`` are present. If replicas are absent, the
+        others need several updates for them, since their memory is planned for their own shares.
+        """
+        shares = self.config.shares
+        if len(members) == len(shares):
+            return [batch]
+        replica = self.place.data_shard
+        samples = share_among_present(batch.drawn, shares, members)
+        # Replicas that exchange in each update must make equally many.
+        in_step = [replica] if self.replicas.reducer is None else members
+        num_updates = max(1, *(math.ceil(len(samples[k]) / shares[k]) for k in in_step))
+        parts = {k: indices.tensor_split(num_updates) for k, indices in samples.items()}
+        updates = []
+        for number, indices in enumerate(parts[replica]):
+            of_all = torch.cat([parts[k][number] for k in members])
+            # The pipeline divides this number by all slots, but averages over the members.
+            targets = self.samples.training.count_targets(of_all) * len(shares) // len(members)
+            updates.append(ReplicaBatch(batch.epoch, indices, targets, is_part=True))
+        return updates
 
     def load_batch(self, batch: ReplicaBatch) -> Batch:
         """Return the samples of a batch, or a filler if this replica has none in the step."""
         training = self.samples.training
         min_rows = self.task.min_rows * self.microbatching.min_samples
         # An epoch's last batch may have been drawn for fewer micro-batches than the run has now.
-        needs_rows = bool(self.config.parallel.sampling) and not self.microbatching.has_own_widths
+        may_be_short = bool(self.config.parallel.sampling) or batch.is_part
+        needs_rows = may_be_short and not self.microbatching.has_own_widths
         if len(batch.indices):
             samples = training.get_batch(batch.indices, batch.epoch)
         elif needs_rows:
@@ -330,7 +366,8 @@ def _check_samples(config: Config, data: Data, samples: Splits, is_trained: bool
 
 def _count_seen_samples(config: Config, sampler: BatchSampler, training: Samples) -> int:
     """Return the most samples that the links of one replica may have to cache."""
-    if config.parallel.shards != "fixed":
+    # A replica that outlives the others gets their samples too.
+    if config.parallel.shards != "fixed" or config.parallel.is_tolerant:
         return training.num_visited
     # A replica has a shard of its own, but those of a mix that rotate may come to any.
     return int(sampler.counts.max()) + training.num_visited - training.epoch_size

@@ -106,6 +106,7 @@ class Replicas:
         self._exchanged_at = time.monotonic()
         self.tensors = dict(tensors)
         self._slot = slot
+        self._groups = groups
         parameters = [(name, x) for name, x in tensors.items() if isinstance(x, nn.Parameter)]
         self._parameters = [x for _, x in parameters]
         self.buffers = {n: x for n, x in tensors.items() if not isinstance(x, nn.Parameter)}
@@ -164,6 +165,15 @@ class Replicas:
     def members(self) -> list[int]:
         """The replicas that are present."""
         return self.group.members if self.group else [*range(self._parallel.data)]
+
+    def agree_on_members(self) -> list[int]:
+        """Return the ``members`` as all ranks of this replica take them (collective in it).
+
+        Its stages exchange separately, so one may notice a loss a step before another does.
+        """
+        if not self._parallel.is_tolerant:
+            return self.members
+        return list(self._groups.broadcast_json(self.members))
 
     @property
     def lost(self) -> list[int]:
@@ -233,7 +243,7 @@ class Replicas:
         self, averages: Replicating, result: tw.StepResult, targets: int, exchanged: bool
     ) -> tw.StepResult:
         """Complete the result of a local step with the tokens and stop requests of the others."""
-        tokens = targets * len(self.members) // self._parallel.data
+        tokens = targets
         stop = False
         if self._rounds is not None:
             tokens = result.tokens  # those of the others are counted at the exchange

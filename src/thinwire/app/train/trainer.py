@@ -166,16 +166,11 @@ class Trainer:
 
             lr = self._set_learning_rate(step)
 
-            # Run the forward and backward pass and the optimizer. A step that is not finite is
-            # skipped.
+            # Train on the step's samples, and synchronize with the other replicas and with the
+            # other tensor-parallel shards.
             measure = self._should_measure_error(step)
             self.journal.begin_step(step)
-            probe = self.link_probes.begin_step(step, batch)
-            result = self.train_step(step, batch, None if is_last else next_batch, measure, probe)
-            self.bad_steps.end_step(step, batch, result)
-
-            # Synchronize with the other replicas, and with the other tensor-parallel shards.
-            result = run.replicas.end_step(step, result, batch.num_targets, is_last)
+            result, probe = self._make_updates(step, batch, next_batch, measure)
             self._align_tensor_shards()
 
             # Log the step. Its times show how far the stages should run ahead, and any bad cut.
@@ -206,6 +201,42 @@ class Trainer:
 
             step += 1 + left_out
             batch = next_batch
+
+    def _make_updates(
+        self, step: int, batch: ReplicaBatch, next_batch: ReplicaBatch, measure: bool
+    ) -> tuple[StepResult, Probe | None]:
+        """Update the weights, exchange with the other replicas, and return the result and probe.
+
+        A step has one update. While replicas are absent, it has extra ones for their samples, and
+        its loss is that of the last.
+        """
+        run = self.run
+        replicas = run.replicas
+        is_last = step == run.steps
+        members = replicas.agree_on_members()
+        updates = run.split_into_updates(batch, members)
+
+        extra_tokens = 0
+        should_stop = False
+        for update, following in itertools.pairwise(updates):
+            result = self.train_step(step, update, following)
+            self.bad_steps.end_step(step, update, result)
+            extra_tokens += result.tokens
+            if replicas.reducer is not None:  # A round of local steps counts only whole steps.
+                result = replicas.end_step(step, result, update.num_targets, is_last=False)
+                should_stop = should_stop or result.stop
+
+        # Run the forward and backward pass and the optimizer. An update that is not finite is
+        # skipped.
+        update = updates[-1]
+        next_update = None if is_last else run.split_into_updates(next_batch, members)[0]
+        probe = self.link_probes.begin_step(step, update)
+        result = self.train_step(step, update, next_update, measure, probe)
+        self.bad_steps.end_step(step, update, result)
+
+        result = dataclasses.replace(result, tokens=result.tokens + extra_tokens)
+        result = replicas.end_step(step, result, batch.num_targets, is_last)
+        return dataclasses.replace(result, stop=result.stop or should_stop), probe
 
     def train_step(
         self,

@@ -394,9 +394,9 @@ class Journal:
     def _count_step_tokens(self, step: int, share: float) -> int:
         """Return the tokens without padding, or the images or texts, of all replicas in a step.
 
-        ``share`` is the fraction of the step's targets that was trained on. It differs from 1 if
-        replicas are absent or leave out steps, and the result is then an estimate. So it is if
-        each replica has its own data.
+        ``share`` is the fraction of the step's targets that was trained on. It differs from 1 if a
+        replica is lost or leaves out steps, and the result is then an estimate. So it is if each
+        replica has its own data.
         """
         per_replica = next(per_replica for at, (_, per_replica) in self._batches if at == step)
         indices = torch.cat(per_replica)
@@ -428,9 +428,7 @@ class Journal:
             self._present = len(replicas.members)
             changes["replicas"] = self._present
             slots = self._run.config.parallel.data
-            lines.append(
-                f"{self._present} of {slots} replicas train, each on its share of the samples"
-            )
+            lines.append(f"{self._present} of {slots} replicas train, and share all samples")
         for line in lines:
             say(self._screen, f"step {step}: {line}")
         return changes
