@@ -117,6 +117,7 @@ def test_a_run_is_evaluated_with_its_own_plugins_and_those_that_are_given(tmp_pa
     there, gone = written(tmp_path, SIGN), "/elsewhere/own.py"
     made = by_name.build({"nproc": 2, "plugin": (str(there), gone)})
     (tmp_path / "config.toml").write_text(to_toml(made))
+    plugins.allow("", made.plugin)  # This folder has no run.json, and so no id.
     with pytest.raises(ConfigError, match=r"plugin /elsewhere/own\.py is not there; name where"):
         parse_eval_args([str(tmp_path)])
     words = ["--plugin", "moved.py", "--codec", "sign"]
