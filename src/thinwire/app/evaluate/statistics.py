@@ -59,9 +59,9 @@ def recompute_running_stats(run: Run, codec: bool, num_samples: int) -> None:
     with _collect_input_sums(norms, sums):
         count = 0
         while count < min(num_samples, len(training)):
-            epoch, indices, _ = next(upcoming)
-            run.evaluate_batch(training.get_batch(indices, epoch), training, codec)
-            count += len(indices)
+            batch = next(upcoming)
+            run.evaluate_batch(training.get_batch(batch.indices, batch.epoch), training, codec)
+            count += len(batch.indices)
     for layer, layer_sums in zip(norms, sums, strict=True):
         mean = layer_sums.total / layer_sums.count
         biased = layer_sums.squares / layer_sums.count - mean * mean
