@@ -21,12 +21,13 @@ from tests.app.launch.hosts import Host, add_network, hosts
 from tests.app.launch.test_finetune import write_chats
 from tests.forks import Fork
 from tests.models import saved
+from thinwire.network.tls.key import Key
 from thinwire.pipeline.single_process import process_group
 
 LOOPBACK = "127.0.0.1"
 TINY = "--quick --model.layers 2 --model.dim 16 --model.context 16 --steps 2 --threads 1"
 FINETUNE = "finetune base chats.jsonl --steps 2 --train.examples 0"
-KEY = {"THINWIRE_KEY": "a" * 24}
+KEY = {"THINWIRE_KEY": Key().text}
 #: The ports with a key, which are meant to be open.
 KEYED = range(29500, 29511)
 STUDY = """

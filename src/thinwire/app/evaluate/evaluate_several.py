@@ -96,16 +96,13 @@ def _send_data(
 ) -> tuple[ResolvedConfig, Data]:
     """Read texts on the first rank, and give their tokens to the others (collective)."""
     from thinwire.app.tasks.pretrained import sample_file
-    from thinwire.app.tasks.pretrained.parts import TextSplit
     from thinwire.app.tasks.pretrained.texts import Texts
 
     if place.rank:
         return config, sample_file.from_bytes(ranks.receive_bytes(0))
     config, data = load_scored_data(config, folder, None)
     assert isinstance(data, Texts)
-    if not isinstance(data.train, TextSplit):  # A large split stays on disk, and is not scored.
-        data = data.drop_training()
-    message = sample_file.to_bytes(data, with_tokens=True)
+    message = sample_file.to_bytes(data.drop_training(), with_tokens=True)
     for rank in range(1, place.world_size):
         ranks.send_bytes(message, rank)
     return config, data

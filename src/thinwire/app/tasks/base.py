@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, TypeVar
 from thinwire.app.config.config import BY_REPLICAS, ConfigError
 from thinwire.app.data.rules import switches
 from thinwire.app.data.table import LeftOut
-from thinwire.app.runs import kept_data
+from thinwire.app.runs import kept_data, kept_samples
 from thinwire.app.tasks import cuts
 from thinwire.app.tasks.limits import IGNORED as IGNORED
 from thinwire.utils.console.words import printable
@@ -108,6 +108,14 @@ class Data(ABC):
     @abstractmethod
     def statistics(self) -> dict[str, Any]:
         """The JSON values that a summary lists beside the source and the digest."""
+
+    @abstractmethod
+    def drop_training(self) -> Self:
+        """Return the data for scoring a run, in which held-out samples replace the trained ones."""
+
+    def drop_remarks(self) -> Self:
+        """Return the data without their remarks on the files, which may quote unused rows."""
+        return dataclasses.replace(self, skipped={}, notes=(), left_out=())  # type: ignore[type-var]
 
     def rename_files(self, rename: Callable[[str], str]) -> Self:
         """Return the same data, with ``rename`` applied to each text that a report shows."""
@@ -599,9 +607,23 @@ class Task(ABC):
         ``cache_dir`` is a folder that all processes of this machine share while they run. A process
         finds the data there that another one has read.
         """
+        if kept_samples.is_sent(config.data):
+            from thinwire.app.tasks import sent_data
+
+            return sent_data.read_file(Path(str(config.data.path)), self.get_data_type())
         return read_files_or_copy(
             config, cache_dir, lambda config: self.read_data(config, cache_dir)
         )
+
+    def write_sent_file(self, data: Data, path: Path) -> None:
+        """Write the file that other machines get instead of the user's. Raises OSError."""
+        from thinwire.app.tasks import sent_data
+
+        sent_data.write_file(data, path)
+
+    def get_data_type(self) -> type[Data]:
+        """Return the class of the data, which ``load_data`` builds from those that were sent."""
+        raise NotImplementedError
 
     @abstractmethod
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:

@@ -404,7 +404,9 @@ def build_run(
     model = task.build_model(config, data)
     samples = task.build_splits(config, data).suit_model(model)
     _check_samples(config, data, samples, is_trained)
-    microbatching = Microbatching.from_config(config, model, place.data_shard, samples.training)
+    # A machine that only scores lacks the training samples, and must share the same prefixes.
+    typical = samples.training if is_trained else (samples.validation or samples.test)
+    microbatching = Microbatching.from_config(config, model, place.data_shard, typical)
     # Images go first, since references take the disk space that is left.
     shown = data.list_images(is_trained)
     encoding = encode_images(config, data.images, shown, model, place) if data.images else None

@@ -14,7 +14,6 @@ from thinwire.app.config import by_name
 from thinwire.app.config.address import MeetingPoint
 from thinwire.app.config.choices import Arrangement
 from thinwire.app.config.config import (
-    CAUSAL,
     KINDS,
     PRETRAINED,
     Config,
@@ -503,13 +502,21 @@ def _list_sources(
     assert scratch is not None
     screen = console(True)
     script = next(iter(request.script), None)
-    if script or not (has_data and "data" in request.sent and KINDS[config.model.kind] == CAUSAL):
+    # Only thinwire start has no default for --send, so there the user has asked for the files.
+    sends_files = request.command == "start" and KINDS[config.model.kind] not in PRETRAINED
+    if script or sends_files or not (has_data and "data" in request.sent):
         return inputs.list_sources(config, script, request.sent, screen, scratch, has_data), None
-    if request.stored_job and request.resume:
+    job = request.stored_job
+    is_held_out = False
+    if isinstance(job, EvalRequest) and request.resume:
         _, data = load_scored_data(config, request.resume, scratch)
+        if not job.recalibrate:  # That takes training samples.
+            data = data.drop_training()
+            is_held_out = not config.data.is_whole
     else:
-        data = task_of(config).load_data(config, scratch)  # The samples are there already.
-    return inputs.list_sources_with_samples(config, data, request.sent, screen, scratch), data
+        data = task_of(config).load_data(config, scratch)
+    sent = request.sent
+    return inputs.list_sources_with_samples(config, data, sent, screen, scratch, is_held_out), data
 
 
 def _connection_options(request: StartRequest) -> dict[str, str]:

@@ -27,6 +27,7 @@ from thinwire.app.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.app.launch.script import code, entry_point
 from thinwire.app.launch.transfer.receiving import ExpectedFile, receive_files
 from thinwire.app.runs import kept_data
+from thinwire.app.runs.kept_samples import SAMPLES
 from thinwire.app.runs.stored_settings import BASE_DEFAULTS, is_kept
 from thinwire.app.tasks.base import Data
 from thinwire.utils import confinement
@@ -46,31 +47,40 @@ _Named = tuple[str, str | None, str]
 
 
 def list_sources_with_samples(
-    config: Config, data: Data, sent: Collection[str], screen: Console, scratch: Path
+    config: Config,
+    data: Data,
+    sent: Collection[str],
+    screen: Console,
+    scratch: Path,
+    is_held_out: bool = False,
 ) -> list[Source]:
-    """List the inputs of a run that sends its samples instead of its ``data``, if it has a file.
+    """List the inputs of a job that sends its samples, since its files may hold more than these.
 
-    The data's own files are still listed, for a machine that has a copy of them.
+    The data's own files are still listed, for a machine that has a copy of them. That is not worth
+    it if the job scores only the few samples that a run has held out (``is_held_out``).
     """
-    from thinwire.app.tasks.pretrained import sample_store
-    from thinwire.app.tasks.pretrained.parts import TextSplit
-    from thinwire.app.tasks.pretrained.texts import Texts
-
-    if not (isinstance(data, Texts) and isinstance(data.train, TextSplit)):
-        return list_sources(config, None, sent, screen, scratch)
     others = [kind for kind in sent if kind != "data"]
     sources = list_sources(config, None, others, screen, scratch, has_data=False)
     kept = kept_data.find_kept(scratch)
     # Without the files as they were, or without its images, a machine would get other samples.
     has_files = kept is None or kept.is_intact() or kept.find_change(config.data) is None
-    is_held_out = data.train is data.validation or data.train is data.test  # These are few.
     if has_files and data.images is None and not is_held_out:
         with contextlib.suppress(ConfigError):
             sources += _list_data_sources(config, others, screen, scratch)
-    path = sample_store.write_sent_file(data, scratch).absolute()
+    path = _write_samples(config, data, scratch).absolute()
     files = {path.as_posix(): _fingerprint_files(path, ["."], screen)}
     text = path.as_posix()
     return [*sources, Source(SAMPLES_SOURCE, text, "", files, False, True, text, [])]
+
+
+def _write_samples(config: Config, data: Data, scratch: Path) -> Path:
+    """Return the file that other machines get instead of the data, and write it if necessary."""
+    from thinwire.app.tasks.registry import task_of
+
+    if data.folder is not None:
+        return data.folder / SAMPLES
+    task_of(config).write_sent_file(data, scratch / SAMPLES)
+    return scratch / SAMPLES
 
 
 def name_run(sources: Sequence[Source], run: str) -> list[Source]:

@@ -86,6 +86,11 @@ class GptTask(Task):
     def suggest_more_compute(self, config: Config) -> str:
         return f"--model.layers {2 * config.model.layers}"
 
+    def get_data_type(self) -> type[Data]:
+        from thinwire.app.tasks.gpt.text import Text
+
+        return Text
+
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.app.tasks.gpt import text
 

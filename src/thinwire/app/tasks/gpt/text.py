@@ -12,7 +12,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -143,6 +143,9 @@ class Text(Data):
     skipped: Mapping[str, int] = field(default_factory=dict)
     notes: Sequence[str] = ()
     left_out: Sequence[LeftOut] = ()
+
+    def drop_training(self) -> Text:
+        return replace(self, train=self.validation)
 
     @property
     def description(self) -> str:

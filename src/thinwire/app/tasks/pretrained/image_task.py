@@ -26,7 +26,10 @@ class ImageClassifier(TextClassifier):
     memory_options = "--train.batch"
 
     def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
-        return Task.load_data(self, config, cache_dir)  # Its data have no file of samples.
+        return Task.load_data(self, config, cache_dir)  # Its samples are not stored.
+
+    def get_data_type(self) -> type[Data]:
+        return VisionTask().get_data_type()
 
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.app.tasks.pretrained.image_model import preprocess_images, read_image_size

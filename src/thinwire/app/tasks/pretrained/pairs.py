@@ -60,6 +60,10 @@ class Pairs(Data):
     notes: Sequence[str] = ()
     left_out: Sequence[LeftOut] = ()
 
+    def drop_training(self) -> Pairs:
+        held = self.validation if len(self.validation.inputs) else self.test
+        return dataclasses.replace(self, train=held or self.validation)
+
     @property
     def description(self) -> str:
         count = len(self.train.inputs)

@@ -31,7 +31,7 @@ _NOT_IN_KEY = ("dtype", "thinking", "estimate_lengths", "earlier_digests", "kept
 def load_samples(config: Config, scratch: Path | None, tokenize: Callable[[], Texts]) -> Texts:
     """Return the samples of a run; ``tokenize`` is called only if no process has stored them."""
     if kept_samples.is_sent(config.data):
-        return _read_sent(config)
+        return _read_sent(config, scratch)
     with _explain_full_disk(config, scratch):
         if scratch is None or config.data.mixes_unevenly:
             return tokenize()
@@ -49,7 +49,7 @@ def load_samples(config: Config, scratch: Path | None, tokenize: Callable[[], Te
                 return texts
             nothing = TextSplit(tokens_from_lists([]))
             sample_file.write_file(dataclasses.replace(texts, train=nothing), folder / OWNED)
-            sample_file.write_file(sample_file.strip_private(texts), folder / SAMPLES)
+            sample_file.write_sent_file(texts, folder / SAMPLES)
             return read_folder(folder, is_verified=True)
 
 
@@ -80,21 +80,13 @@ def _fit_examples(config: Config, texts: Texts) -> Texts:
     return dataclasses.replace(texts, examples=texts.examples[: config.train.examples])
 
 
-def _read_sent(config: Config) -> Texts:
-    texts = sample_file.read_file(Path(str(config.data.path)))
+def _read_sent(config: Config, scratch: Path | None) -> Texts:
+    texts = sample_file.read_sent_file(config, scratch)
     if texts.images is not None and texts.images.files:  # Nothing received may name a file here.
         raise ConfigError(f"{config.data.path} is not a file of samples for other machines")
     if not _has_samples(config, texts):
         raise ConfigError(f"{config.data.path} has too few samples for the steps of this run")
     return _fit_examples(config, texts)
-
-
-def write_sent_file(texts: Texts, scratch: Path) -> Path:
-    """Return the file that other machines get instead of the data, and write it if necessary."""
-    if texts.folder is not None:
-        return texts.folder / SAMPLES
-    sample_file.write_file(sample_file.strip_private(texts), scratch / SAMPLES)
-    return scratch / SAMPLES
 
 
 def _compute_key(config: Config) -> str:

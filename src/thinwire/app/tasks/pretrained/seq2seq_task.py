@@ -20,7 +20,12 @@ class Seq2Seq(CausalTask):
     context, uses_outline = frozenset(), False
 
     def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
-        return Task.load_data(self, config, cache_dir)  # Its data have no file of samples.
+        return Task.load_data(self, config, cache_dir)  # Its samples are not stored.
+
+    def get_data_type(self) -> type[Data]:
+        from thinwire.app.tasks.pretrained.pairs import Pairs
+
+        return Pairs
 
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.app.tasks.pretrained import pairs

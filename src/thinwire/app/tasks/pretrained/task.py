@@ -162,6 +162,15 @@ class CausalTask(Task):
         """Return the classes that the model has already."""
         return None
 
+    def write_sent_file(self, data: Data, path: Path) -> None:
+        from thinwire.app.tasks.pretrained import sample_file
+        from thinwire.app.tasks.pretrained.texts import Texts
+
+        if isinstance(data, Texts):
+            sample_file.write_sent_file(data, path)
+        else:  # Subclasses have pairs of texts, or images.
+            super().write_sent_file(data, path)
+
     def serialize_data_outline(self, data: Data) -> bytes:
         from thinwire.app.tasks.pretrained import sample_file
         from thinwire.app.tasks.pretrained.texts import Texts

@@ -10,7 +10,7 @@ import hashlib
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -123,6 +123,13 @@ class Images(Data):
     notes: Sequence[str] = ()
     class_names: Sequence[str] = ()
     left_out: Sequence[LeftOut] = ()
+
+    def drop_training(self) -> Images:
+        if len(self.validation) == len(self.train.labels):
+            return self
+        held = ImageSplit(self.train.pixels[self.validation], self.train.labels[self.validation])
+        indices = torch.arange(len(self.validation))
+        return replace(self, train=held, training=indices, validation=indices)
 
     @property
     def shape(self) -> tuple[int, int, int]:

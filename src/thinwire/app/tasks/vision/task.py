@@ -88,6 +88,11 @@ class VisionTask(Task):
         # a later cut: fewer values cross it
         return f"--model.kind {deeper}" if deeper else "--pipeline.cuts layer3"
 
+    def get_data_type(self) -> type[Data]:
+        from thinwire.app.tasks.vision.images import Images
+
+        return Images
+
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.app.tasks.vision import images
 
