@@ -4,7 +4,6 @@ in one."""
 from __future__ import annotations
 
 import contextlib
-import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any
 import torch.distributed as dist
 
 from thinwire.network import interfaces
+from thinwire.utils.environment import set_variables
 
 
 @contextlib.contextmanager
@@ -20,12 +20,7 @@ def process_group() -> Iterator[dist.ProcessGroup]:
     """Provide a default process group inside the block; there must be none yet."""
     with contextlib.ExitStack() as afterwards:
         # Even a group of one process listens. Later groups may need the user's interface again.
-        for name, value in interfaces.make_variables(interfaces.LOOPBACK).items():
-            if name in os.environ:
-                afterwards.callback(os.environ.update, {name: os.environ[name]})
-            else:
-                afterwards.callback(os.environ.pop, name)
-            os.environ[name] = value
+        afterwards.enter_context(set_variables(interfaces.make_variables(interfaces.LOOPBACK)))
         options: dict[str, Any]
         if hasattr(dist, "HashStore"):
             options = {"store": dist.HashStore()}

@@ -5,26 +5,18 @@ The places that load code ask here, so the refusal holds whichever message has n
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterator
+from contextlib import AbstractContextManager
+
+from thinwire.utils.environment import set_variables
 
 _VARIABLE = "_THINWIRE_REFUSES_CODE"  # In the environment, it reaches every worker.
 
 
-@contextlib.contextmanager
-def refuse() -> Iterator[None]:
-    """Refuse such code inside this context, and in all processes that start in it."""
+def refuse() -> AbstractContextManager[None]:
+    """Return a context in which this process, and all that start in it, refuse such code."""
     # transformers downloads kernels for some architectures.
-    variables = {_VARIABLE: "1", "USE_HUB_KERNELS": "NO"}
-    earlier = {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name in variables:
-            os.environ.pop(name, None)
-        os.environ.update(earlier)
+    return set_variables({_VARIABLE: "1", "USE_HUB_KERNELS": "NO"})
 
 
 def is_refused() -> bool:
