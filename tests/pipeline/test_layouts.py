@@ -260,6 +260,16 @@ def test_a_frozen_stage_is_not_replaced_by_folded_references_of_other_samples():
     assert train_frozen(*model, True) == train_frozen(*model, False)
 
 
+def test_the_cache_has_a_limit_by_default():
+    with (
+        mock.patch("thinwire.pipeline.pipeline.RAM", 1000),
+        open_pipeline(make_stages("positions")) as pipeline,
+    ):
+        train(pipeline)
+        sizes = [store.nbytes for _, store in pipeline._references.stores]
+    assert 0 < max(sizes) <= 1000
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("layout", ["positions", "folded", "unpadded"])
 def test_a_restored_run_continues_to_the_bit(layout, tmp_path):

@@ -54,7 +54,7 @@ from thinwire.pipeline.objective import (
 )
 from thinwire.pipeline.placement import HOST, Placement, check_coding
 from thinwire.pipeline.plan import Plan, Schemes
-from thinwire.pipeline.references import LinkReferences, Storage
+from thinwire.pipeline.references import RAM, LinkReferences, Storage
 from thinwire.pipeline.request import Request
 from thinwire.pipeline.result import EvalResult, StepResult
 from thinwire.pipeline.router_loss import RouterLoss
@@ -119,8 +119,8 @@ class Pipeline:
             owners, so that equal copies stay equal. By default, they are read from the attribute
             ``tied`` of the stages' modules, which ``tw.split`` sets.
         seed: The seed of stochastic rounding.
-        references: The storage for the references of this rank's links. Default: RAM, without a
-            limit.
+        references: The storage for the references of this rank's links. Default: 1 GiB of RAM
+            for each activation at each end of a link.
         skip_frozen: Whether to skip the leading frozen stages for samples whose output the next
             link has cached. A stage is skipped only if it provably computes the same output again.
         reducer: For data parallelism, a ``tw.GradientReducer`` of this rank's parameters, over the
@@ -212,7 +212,7 @@ class Pipeline:
         self._ends = connector.connect(self.stages)
         for end in self._ends:
             end.incoming.deadline = first_deadline
-        self._init_link_state(stage_ranks, references or Storage(), rows, samples_return)
+        self._init_link_state(stage_ranks, references, rows, samples_return)
 
     def _check_stages(self) -> str:
         """Return the schedule's name; raises ValueError if the stages do not fit it."""
@@ -232,9 +232,15 @@ class Pipeline:
         return share_rows(tie, self.stages, self._control, self.plan.row_codecs, self.timers)
 
     def _init_link_state(
-        self, stage_ranks: Mapping[int, int], storage: Storage, rows: int, samples_return: bool
+        self,
+        stage_ranks: Mapping[int, int],
+        storage: Storage | None,
+        rows: int,
+        samples_return: bool,
     ) -> None:
         """Create the shared state of the links, and agree on its capacity."""
+        caches = sum(len(link.stores) for end in self._ends for link in end.links)
+        storage = storage or Storage(RAM * caches)
         self._failures = Failures(
             self.rank, self._control, self.transport, self._ends, self._gradients, self.tied_rows
         )

@@ -33,6 +33,8 @@ from thinwire.utils.lock import FolderInUseError, FolderLock
 _LOG = logging.getLogger(__name__)
 #: Training steps between two comparisons of all references.
 COMPARE_EVERY = 100
+#: The default limit in bytes of the cache that an end of a link keeps for an activation.
+RAM = 1 << 30
 
 Gather = Callable[[Any], list[Any]]
 End = LinkSender | LinkReceiver

@@ -35,7 +35,6 @@ _LOG = logging.getLogger(__name__)
 #: small GPT strays four times as far from that of float32.
 FORWARD = "delta(entropy:4,first=entropy:6,second=entropy:5,by=mean)"
 BACKWARD = "tokenwise:6"
-RAM = 1 << 30
 #: Far more than the tensors between a rank's stages and their neighbours.
 _MAX_STREAMS = 1024
 _LACKS_SAMPLES = (

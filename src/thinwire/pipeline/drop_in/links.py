@@ -21,10 +21,11 @@ from thinwire.frame import Direction, Place
 from thinwire.network import Transport, TransportError
 from thinwire.pipeline.assembly import group_ranks
 from thinwire.pipeline.control import Control
-from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM, LinkCoder
+from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
 from thinwire.pipeline.drop_in.inbox import Inbox, send_frame
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
 from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.references import RAM
 from thinwire.pipeline.tensors import compute_on_host, is_compressible, is_mask
 from thinwire.schemes import scheme
 from thinwire.utils._torch_internals import get_group_timeout

@@ -19,10 +19,11 @@ from torch import Tensor
 from thinwire.frame import Direction
 from thinwire.network import Transport
 from thinwire.pipeline import engine, torch_internals
-from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM
+from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD
 from thinwire.pipeline.drop_in.links import CHANNELS, Links, Receive
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
 from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.references import RAM
 from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.tensors import ActivationFinder, compute_on_host
 from thinwire.utils._torch_internals import list_tensors

@@ -11,9 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.frame import Direction
-from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM, LinkCoder
+from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
 from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.references import RAM
 from thinwire.pipeline.tensors import ActivationFinder, compute_on_host
 from thinwire.utils._torch_internals import (
     forward_hooks,
