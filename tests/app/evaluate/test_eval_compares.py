@@ -136,7 +136,7 @@ def test_the_runs_own_file_is_known_under_another_name_and_after_a_move(folder, 
 
 
 @pytest.mark.long
-def test_a_few_images_of_other_classes_are_scored_with_a_warning(tmp_path):
+def test_images_of_other_classes_are_refused(tmp_path):
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
     config = transformers.ViTConfig(**sizes, num_hidden_layers=1, image_size=16, patch_size=8)
     transformers.ViTForImageClassification(config).save_pretrained(tmp_path / "vit")
@@ -146,9 +146,8 @@ def test_a_few_images_of_other_classes_are_scored_with_a_warning(tmp_path):
             image = Image.frombytes("RGB", (16, 16), random.randbytes(768))
             image.save(tmp_path / name / f"{number}.png")
     done("finetune", "vit", "own", "--steps=1", "--nproc=1", "--out=run", cwd=tmp_path)
-    document, shown = evaluate(tmp_path / "run", str(tmp_path / "other"))
-    assert document["samples"] == 3
-    assert "dog and fox, which are taken for the run's cat and dog" in " ".join(shown.split())
+    refusal = done("eval", "run", "other", cwd=tmp_path, code=2).stderr
+    assert "dog and fox, but the run has cat and dog" in " ".join(refusal.split())
 
 
 @pytest.mark.long

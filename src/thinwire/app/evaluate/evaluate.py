@@ -185,7 +185,7 @@ def score_run(
     if change:
         scorer.notes.append(f"note: {change}")
     if config.data.is_whole and config.model.kind == "image-classifier":
-        scorer.notes += _warn_of_other_classes(data, folder)
+        _check_classes(data, folder)
 
     codecs = request.codecs if request.shows_codecs else (OFF,)
     for plan, group in _group_codecs(config.plan, codecs, request.base).items():
@@ -539,13 +539,14 @@ def _check_base(config: Config) -> None:
         raise ConfigError("--base: this machine lacks the base model; name it with --model.path")
 
 
-def _warn_of_other_classes(data: Data, folder: Path) -> list[str]:
-    """Return a warning if images have other classes than the run, which are matched by order."""
+def _check_classes(data: Data, folder: Path) -> None:
+    """Raise ConfigError if images have other classes than the run, which go by their order."""
     trained = StoredRun(folder).read_classes()
-    if not trained or trained == tuple(data.class_names):
-        return []
-    taken = f"which are taken for the run's {listed(trained)}, in that order"
-    return [f"warning: {data.source} has the classes {listed(data.class_names)}, {taken}"]
+    if trained and trained != tuple(data.class_names):
+        raise ConfigError(
+            f"{data.source} has the classes {listed(data.class_names)}, but the run has "
+            f"{listed(trained)}; give a folder of images for each class of the run"
+        )
 
 
 def _group_codecs(
