@@ -42,6 +42,7 @@ class Story:
         turns: The most questions in a chat.
         system: The share of the chats that have a system prompt. The next three are shares too.
         masked: The share of the earlier answers that have the weight 0.
+        is_log: Whether the first file also has a row for each beginning of its chats.
         is_uneven: Whether plain texts are long and short, and differ in their bytes per token.
         rows_per_image: The number of chats that show the same image.
         flaws: The flaws that the bad rows of the first file have in turn.
@@ -69,6 +70,7 @@ class Story:
     reasoning: float = 0
     tools: float = 0
     masked: float = 0
+    is_log: bool = False
     is_uneven: bool = False
     rows_per_image: int = 1
     flaws: tuple[str, ...] = ()
@@ -112,6 +114,7 @@ _DATA = {
     "reasoning": (0.3, [1, 1, 0.5]),
     "tools": (0.15, [1, 0.4]),
     "masked": (0.05, [1]),
+    "is_log": (0.2, [True]),
     "is_uneven": (0.7, [True]),
     "rows_per_image": (0.4, [2, 3]),
     "second": (0.4, ["same", "same", "same", "document", "texts", "columns"]),
@@ -197,6 +200,8 @@ _SEQUELS = {
     "gguf": 0.08,
     "plan": 0.15,
     "continue adapter": 0.12,
+    "continue on same data": 0.3,
+    "score export": 0.1,
     "edit and copy": 0.5,
     "train longer": 0.15,
 }
@@ -242,6 +247,8 @@ def draw_story(seed, is_dry):
     sequels = _draw_names(seed, _SEQUELS)
     if story.sees and "delete data" in sequels:  # A run keeps no copy of its images.
         sequels.remove("delete data")
+    if "--model.dtype" in options and "score export" not in sequels:
+        sequels.insert(0, "score export")
     if "edit and copy" in sequels:
         story = _choose_edits_and_copy(story)
     machines = _draw(seed, _MACHINES)
@@ -340,6 +347,8 @@ def _suit_files(story):
         story = dataclasses.replace(story, has_test=False)
     if not {story.kind, story.second} & {"document", "texts"}:
         story = dataclasses.replace(story, is_uneven=False)
+    if story.kind != "chats" or story.turns == 1 or story.bad_rows:
+        story = dataclasses.replace(story, is_log=False)
     if not story.sees or story.kind != "chats":
         return dataclasses.replace(story, rows_per_image=1)
     if story.rows_per_image > 1 and not story.bad_rows:  # for more than ten distinct images

@@ -63,6 +63,13 @@ class Mark:
         return f"{self.role}{self.token} of {self.record}"
 
 
+def _list_beginnings(row):
+    """Return the rows that a log has written of a chat before each of its later questions."""
+    chat = row["messages"]
+    questions = [at for at, message in enumerate(chat) if message["role"] == "user"]
+    return [row | {"messages": chat[:at]} for at in questions[1:]]
+
+
 class Files:
     """The files of a story in its folder.
 
@@ -117,6 +124,8 @@ class Files:
             self.records[name].append(record)
             line = json.dumps(record.row)
             lines.append(line[:-2] if flaw == choices.BROKEN_LINE else line)
+            if self._story.is_log and stem == "first":
+                lines += map(json.dumps, _list_beginnings(record.row))
         (self._folder / name).write_text("\n".join(lines) + "\n")
         return name
 

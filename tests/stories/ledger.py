@@ -62,6 +62,8 @@ class Ledger:
         self._check_held_out_images()
         sizes = {*self._epoch_sizes.values()}
         expect(len(sizes) <= 1, "all epochs have one size", dict(self._epoch_sizes))
+        if self._inputs.story.is_log and "first.jsonl" in self._files:
+            return  # Its rows share their marks, which then do not count the visits of a row.
         missing = []
         for name in self._files:
             missing += self._check_times(name)

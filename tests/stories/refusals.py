@@ -24,6 +24,10 @@ def check_refusal(inputs, message):
     # With a layout of the user's, finetune does not leave out the layers that PEFT refuses.
     if "--lora.layout" in story.options and message.startswith("--lora.targets: [PEFT"):
         return
+    # In a finished chat, this template has no system prompt.
+    is_written_whole = story.model == "mistral_nemo" and "--data.turns" in story.options
+    if is_written_whole and "it has a system message" in message:
+        return
     expect(not _PLACE.search(message), "a few bad rows do not stop a run", message)
 
     typed = [*story.options, *inputs.layout, *inputs.files.arguments]

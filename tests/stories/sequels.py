@@ -1,5 +1,6 @@
 """The commands of a whole story: its run of ``finetune``, and those that a user types later."""
 
+import json
 import math
 import re
 import shutil
@@ -18,7 +19,7 @@ from tests.stories.independence import edit_base_and_copy_run
 from tests.stories.inputs import render_chat
 from tests.stories.ledger import Ledger
 from tests.stories.log import list_texts
-from tests.stories.verdicts import expect
+from tests.stories.verdicts import RefusedError, expect
 
 #: The beginnings of the options that must not change what is learned.
 _NEUTRAL = ("--pipeline.", "--train.recompute", "--train.offload", "--checkpoint.")
@@ -191,6 +192,17 @@ def merge_adapter(run):
     run.check_loss(run.summary, run.log, merged=True)
 
 
+def score_export(run):
+    """The export without options is the run's model, whatever type its base had."""
+    name = run.inputs.files.write("scored", "chats", 12)
+    run.export("--out=default")
+    losses = []
+    for model in ("run", "default"):
+        document = run.terminal.type("eval", model, name, "--json").document
+        losses.append(document["scores"][0]["loss"])
+    expect(abs(losses[0] - losses[1]) < 0.002, "the default export scores as its run", losses)
+
+
 def export_gguf(run):
     run.export("--to=gguf", "--dtype=q8_0")
 
@@ -226,6 +238,42 @@ def continue_adapter(run):
         expect(distance < 1e-6, "a continued adapter begins as the first one", distance)
 
 
+def continue_on_same_data(run):
+    """Train the result further on the first file: split by another seed, or as the DPO guide."""
+    inputs = run.inputs
+    story = run.story
+    words = [inputs.files.trained[0], "--data.seed=1", *(["--dpo"] * (story.kind == "pairs"))]
+    if story.kind == "chats" and story.seed % 2 and not (story.sees or story.is_log):
+        words = [_write_pairs(inputs), "--dpo"]
+    words += ["--steps=1", "--train.examples=0", "--nproc=1", "--json", "--out=again"]
+    # The ends of documents are no prompts, and only a larger share of them is refused.
+    held_out = {mark for mark in _list_targets(run, run.log, "val") if not mark.record.is_plain}
+    try:
+        output = run.terminal.type("finetune", "run", *words)
+    except RefusedError as refusal:
+        is_due = any(mark.record.file == inputs.files.trained[0] for mark in held_out)
+        expect(not is_due or "held out" not in str(refusal), "a sequel validates", refusal)
+        raise
+    leaked = _list_targets(run, output.log, "val") & _list_targets(run, run.log, "train")
+    expect(not leaked, "no earlier run has trained on what is held out", leaked)
+    expect("val_loss" in output.document or not held_out, "a sequel validates")
+
+
+def _write_pairs(inputs):
+    lines = []
+    for record in inputs.files.records[inputs.files.trained[0]]:
+        if not record.flaw:
+            *prompt, answer = record.row["messages"]
+            worse = {"role": "assistant", "content": "apple"}
+            lines.append(json.dumps({"prompt": prompt, "chosen": [answer], "rejected": [worse]}))
+    (inputs.folder / "pairs.jsonl").write_text("\n".join(lines) + "\n")
+    return "pairs.jsonl"
+
+
+def _list_targets(run, log, split):
+    return {mark for x in list_texts(log, split) for mark in run.inputs.find_marks(x.targets)}
+
+
 def train_longer(run):
     inputs = run.inputs
     shutil.rmtree(inputs.folder / "merged", ignore_errors=True)
@@ -247,9 +295,14 @@ SEQUELS = {
     "gguf": export_gguf,
     "plan": plan_run,
     "continue adapter": continue_adapter,
+    "continue on same data": continue_on_same_data,
+    "score export": score_export,
     "edit and copy": edit_base_and_copy_run,
     "train longer": train_longer,
     "ask alike": ask_alike,
 }
 #: The sequels that some architectures, adapters or runs do not allow.
-REFUSABLE = ("gguf", "merge", "continue adapter", "train longer")
+REFUSABLE = (
+    *("gguf", "merge", "score export"),
+    *("continue adapter", "continue on same data", "train longer"),
+)

@@ -205,8 +205,10 @@ class DataConfig:
     own_targets: Sequence[Sequence[int]] = dataclasses.field(default=(), compare=False, repr=False)
     #: With ``own``, the ``Rotation`` of each replica as JSON values; no setting.
     own_rotations: Sequence[Any] = dataclasses.field(default=(), compare=False, repr=False)
-    #: The hashes of the records that a stored run holds out, whatever the seed says; no setting.
+    #: The hashes of the records that a run holds out, whatever the seed says; no setting.
     pinned: Sequence[int] = dataclasses.field(default=(), compare=False, repr=False)
+    #: Whether the run has begun, so that earlier runs do not change its splits; no setting.
+    is_split: bool = dataclasses.field(default=False, compare=False, repr=False)
     #: The digests that the same files had in a stored run, before a mend of reading; no setting.
     earlier_digests: Sequence[str] = dataclasses.field(default=(), compare=False, repr=False)
     #: Whether to mix as releases up to 2b6fd98b did, only to recognize their digest; no setting.

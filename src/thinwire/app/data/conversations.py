@@ -303,6 +303,16 @@ def find_completion(messages: Sequence[Message]) -> tuple[int, bool]:
     return place, are_texts and len(messages) == 2 and "tools" not in messages[0]
 
 
+def mask_prompt(messages: Sequence[Message]) -> list[Message]:
+    """Return a marked exchange without its mark, and with the answers in its prompt masked."""
+    # An answer that includes its question has no mark.
+    last_question = max((i for i, m in enumerate(messages) if m["role"] == USER), default=0)
+    start = next((i for i, m in enumerate(messages) if COMPLETION in m), last_question)
+    prompt = [m | {"weight": False} if is_learned(m) else m for m in messages[:start]]
+    completion = [{key: x for key, x in m.items() if key != COMPLETION} for m in messages[start:]]
+    return [*prompt, *completion]
+
+
 def add_system(messages: list[Message], system: Any, rules: int = RULES) -> list[Message]:
     """Prepend the text of a system column, unless the conversation has a system message."""
     if not system or messages[0]["role"] == SYSTEM:

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import psutil
 
 from thinwire.app.data import files, formats, leaks, limits, records
@@ -207,10 +208,7 @@ def _fill(folder: Path, request: Request) -> None:
         assert isinstance(found.train, StoredRecords)
         parts.add("validation")
         disk.patiently((folder / "validation").rename, folder / "unused")
-        held = found.train.hold_out(folder / "validation", request.fraction, request.seed)
-        if switches(request.wanted.rules).finds_leaked_chats:
-            leaked = leaks.remove_held_out(found.train, [held], request.wanted.rules) or []
-            found = dataclasses.replace(found, left_out=(*found.left_out, *leaked))
+        _hold_out(found.train, folder / "validation", request)
     about = {
         "parts": [name for name in PARTS if name in parts],
         "columns": found.columns,
@@ -225,6 +223,15 @@ def _fill(folder: Path, request: Request) -> None:
         "unused_images": found.unused_images,
     }
     (folder / _ABOUT).write_text(json.dumps(about, default=str), encoding="utf-8")
+
+
+def _hold_out(train: StoredRecords, folder: Path, request: Request) -> None:
+    """Move some records into ``folder``, each chat with its family."""
+    leaders = np.arange(len(train))
+    if not train.are_texts:
+        families = leaks.find_families(train)
+        leaders = np.where(families.are_openings, -1, families.leaders)
+    train.hold_out(folder, request.fraction, request.seed, leaders)
 
 
 if __name__ == "__main__":

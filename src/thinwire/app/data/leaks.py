@@ -2,20 +2,88 @@
 
 from __future__ import annotations
 
+import collections
+import itertools
 import json
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
+import xxhash
 
 from thinwire.app.data.conversations import ASSISTANT, TEMPLATE_ARGUMENTS, Message
 from thinwire.app.data.message_parts import REASONING
-from thinwire.app.data.record import RecordList
+from thinwire.app.data.record import Record, RecordList
 from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.splits import find_split
 from thinwire.app.data.stored import StoredRecords, hash_records
 from thinwire.app.data.table import LeftOut
 
 _READ_FIELDS = ("role", "content", "name", "tools", TEMPLATE_ARGUMENTS)
+#: A turn that a fifth of the chats share, within these bounds, is an opening, such as a greeting or
+#: a few-shot example. New chats will have it too, so it is no leak.
+_FEWEST_BRANCHES = 3
+_MOST_BRANCHES = 20
+
+
+class Families(NamedTuple):
+    """Groups of chats that share a prompt with its answer, as the rows of one conversation do.
+
+    Attributes:
+        leaders: For each record, the index of the first one of its family.
+        openings: For each record, the number of its first answers that are a common opening.
+        are_openings: Whether a record has no other answer, so that it can't be held out.
+    """
+
+    leaders: np.ndarray
+    openings: np.ndarray
+    are_openings: np.ndarray
+
+
+def find_families(*parts: Sequence[Record]) -> Families:
+    """Return the families among the records of all ``parts``, which are numbered together."""
+    # Only chats with the same first answer can be related, and most have one of their own.
+    firsts = np.fromiter(map(_hash_first_answer, itertools.chain(*parts)), np.int64)
+    _, places, counts = np.unique(firsts, return_inverse=True, return_counts=True)
+    may_be_related = (counts[places] > 1) & (firsts != 0)
+    turns: dict[int, list[int]] = {}
+    start = 0
+    for part in parts:
+        for index in np.flatnonzero(may_be_related[start : start + len(part)]).tolist():
+            turns[start + index] = hash_turns(part[index])
+        start += len(part)
+
+    # A conversation counts once, however many of its beginnings are rows too.
+    continued = {turn for chat in turns.values() for turn in chat[:-1]}
+    whole = {chat[-1]: chat for chat in turns.values() if chat[-1] not in continued}
+    branches = collections.Counter(turn for chat in whole.values() for turn in chat)
+    total = len(firsts) - len(turns) + len(whole)
+    limit = min(max(total // 5, _FEWEST_BRANCHES), _MOST_BRANCHES)
+
+    leaders = np.arange(len(firsts))
+    openings = np.zeros(len(firsts), np.int32)
+    are_openings = np.zeros(len(firsts), bool)
+    first_chats: dict[int, int] = {}
+    for index, chat in turns.items():
+        own = [turn for turn in chat if branches[turn] <= limit]
+        openings[index] = len(chat) - len(own)
+        are_openings[index] = not own
+        # Chats that share any later turn share this one too.
+        leaders[index] = first_chats.setdefault(own[0] if own else chat[-1], index)
+    return Families(leaders, openings, are_openings)
+
+
+def hash_turns(record: Record) -> list[int]:
+    """Return a hash of each answer of a chat with all that precedes it, whatever the ids are."""
+    if isinstance(record.content, str):
+        return []
+    digest = xxhash.xxh3_64()
+    hashes = []
+    for message in record.content:
+        digest.update(_write_without_ids(message).encode())
+        if message["role"] == ASSISTANT:
+            hashes.append(digest.intdigest())
+    return hashes
 
 
 def remove_held_out(
@@ -23,7 +91,7 @@ def remove_held_out(
     held: Sequence[RecordList | StoredRecords],
     rules: int = RULES,
 ) -> list[LeftOut] | None:
-    """Take the records of ``held`` out of ``train``; if that would leave none, return None instead.
+    """Take the families of ``held`` out of ``train``; if that would leave none, return None.
 
     A file with such records that is not called ``train`` is probably the whole data set. Its copies
     of records in a file that is called so are taken out too.
@@ -33,7 +101,8 @@ def remove_held_out(
     keys = hash_records(train)
     leaks = np.isin(keys, np.concatenate([hash_records(part) for part in held]))
     if switches(rules).finds_leaked_chats and not train.are_texts:
-        leaks |= _find_leaked_chats(train, held)
+        leaders = find_families(train, *held).leaders
+        leaks |= np.isin(leaders[: len(train)], leaders[len(train) :])
     if not leaks.any():
         return []
     if leaks.all():
@@ -50,40 +119,19 @@ def remove_held_out(
     ]
 
 
-def _find_leaked_chats(
-    train: RecordList | StoredRecords, held: Sequence[RecordList | StoredRecords]
-) -> np.ndarray:
-    """Return whether each record begins with a held-out conversation, whatever their ids are."""
-    chats = [
-        record.content
-        for part in held
-        for record in part
-        if not isinstance(record.content, str)
-        and any(message["role"] == ASSISTANT for message in record.content)
-    ]
-    leaks = np.zeros(len(train), bool)
-    if not chats:
-        return leaks
-    written = {_write_without_ids(chat) for chat in chats}
-    # Few beginnings end as a held-out chat does, and only these have to be written.
-    endings = {(len(chat), chat[-1]["content"]) for chat in chats}
-    for index, record in enumerate(train):
-        if not isinstance(record.content, str):
-            leaks[index] = any(
-                _write_without_ids(record.content[:length]) in written
-                for length, message in enumerate(record.content, 1)
-                if (length, message["content"]) in endings
-            )
-    return leaks
+def _hash_first_answer(record: Record) -> int:
+    """Return a quick hash of the texts up to a chat's first answer, or 0 if there is none."""
+    if not isinstance(record.content, str):
+        for place, message in enumerate(record.content):
+            if message["role"] == ASSISTANT:
+                return hash(tuple(x["content"] for x in record.content[: place + 1]))
+    return 0
 
 
-def _write_without_ids(chat: Sequence[Message]) -> str:
-    """Return all that a model reads of a conversation, apart from the ids of messages and calls."""
-    messages = []
-    for message in chat:
-        fields = [message.get(key) or None for key in _READ_FIELDS]
-        thought = next(filter(None, map(message.get, REASONING)), None)
-        functions = [call.get("function", {}) for call in message.get("tool_calls") or ()]
-        calls = [(function.get("name"), function.get("arguments")) for function in functions]
-        messages.append([fields, thought, calls])
-    return json.dumps(messages, sort_keys=True, default=str)
+def _write_without_ids(message: Message) -> str:
+    """Return all that a model reads of a message, apart from its id and those of its calls."""
+    fields = [message.get(key) or None for key in _READ_FIELDS]
+    thought = next(filter(None, map(message.get, REASONING)), None)
+    functions = [call.get("function", {}) for call in message.get("tool_calls") or ()]
+    calls = [(function.get("name"), function.get("arguments")) for function in functions]
+    return json.dumps([fields, thought, calls], sort_keys=True, default=str)

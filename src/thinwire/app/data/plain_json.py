@@ -12,7 +12,7 @@ import numpy as np
 from thinwire.app.data import conversations, plain_csv
 from thinwire.app.data.conversations import ASSISTANT, USER
 from thinwire.app.data.record import Record
-from thinwire.app.data.rows import BETWEEN, Field, RowReader, Sample
+from thinwire.app.data.rows import BETWEEN, RowReader, Sample
 from thinwire.app.data.stored import (
     APART,
     LONG,
@@ -20,7 +20,6 @@ from thinwire.app.data.stored import (
     PLAIN_MESSAGES,
     TEXT,
     Writer,
-    unpack,
 )
 
 
@@ -69,11 +68,10 @@ def _count_lines(block: bytes) -> int:
 
 def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
     found, wanted, path = reader.columns, reader.wanted, reader.table.path
-    roles = None
     if found.kind == "text":
         contents, kind = _require_filled(rows[found.text[0]]), TEXT
     elif found.kind == "messages" and found.answer is None:
-        contents, roles = _encode_chats(rows[found.text[0]], wanted.plain)
+        contents = _encode_chats(rows[found.text[0]], wanted.plain)
         kind = TEXT if wanted.plain else PLAIN_MESSAGES
     elif found.kind == "exchange" and not wanted.completions and not wanted.plain:
         contents, kind = _encode_exchanges(rows, found.text, str(found.answer)), PLAIN_EXCHANGE
@@ -99,10 +97,6 @@ def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
         reader.account.unused[name, found.explain_unused(name)] += plain_csv.count_filled(
             rows[name]
         )
-    for role, (count, row, place) in (roles or {}).items():
-        example = unpack(contents[row].as_py())
-        field = Field("content", example, place, f"{path} line {first + row}", False)
-        reader.account.fields.setdefault((role, "content", True), field).count += count
 
 
 def _require_texts(column: Any) -> Any:
@@ -134,9 +128,8 @@ def _encode_exchanges(rows: Any, prompts: tuple[str, ...], answer: str) -> Any:
     return compute.binary_join_element_wise(*parts, APART)
 
 
-def _encode_chats(chats: Any, as_texts: bool) -> tuple[Any, dict[str, tuple[int, int, int]]]:
-    """Return the stored form of each chat, and for roles that a template may lack how many messages
-    have them, and the row and the place of the first."""
+def _encode_chats(chats: Any, as_texts: bool) -> Any:
+    """Return the stored form of each chat."""
     import pyarrow
     from pyarrow import compute
 
@@ -154,15 +147,10 @@ def _encode_chats(chats: Any, as_texts: bool) -> tuple[Any, dict[str, tuple[int,
     )
     roles = [*map(_get_role, called.dictionary.to_pylist())]
     if as_texts:
-        return compute.binary_join(pyarrow.ListArray.from_arrays(chats.offsets, texts), BETWEEN), {}
-    others, numbers = {}, called.indices.to_numpy()
-    for role in {*roles} - {USER, ASSISTANT}:
-        places = np.flatnonzero(np.isin(numbers, [n for n, r in enumerate(roles) if r == role]))
-        row = int(np.searchsorted(starts, places[0], "right")) - 1
-        others[role] = len(places), row, int(places[0] - starts[row])
+        return compute.binary_join(pyarrow.ListArray.from_arrays(chats.offsets, texts), BETWEEN)
     of_each = pyarrow.array(roles, "binary").take(called.indices)
     joined = compute.binary_join_element_wise(of_each, texts.cast("binary"), APART)
-    return compute.binary_join(pyarrow.ListArray.from_arrays(chats.offsets, joined), APART), others
+    return compute.binary_join(pyarrow.ListArray.from_arrays(chats.offsets, joined), APART)
 
 
 def _get_role(speaker: str) -> str:

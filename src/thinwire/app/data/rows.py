@@ -102,7 +102,7 @@ class Field:
         role = self.example[self.place]["role"]
         if self.key == "weight":
             return f"the masks of {role} messages"
-        return f"{role} messages" if self.key == "content" else f"'{self.key}' of {role} messages"
+        return f"'{self.key}' of {role} messages"
 
     def replace_example(self, records: Sequence[Record]) -> Field:
         """Return the field with the first of these records that has it as its example, if any."""
@@ -382,6 +382,8 @@ class RowReader:
         if _is_empty(value) and not ((wanted.exact or shows_image) and isinstance(value, str)):
             raise conversations.EmptyError("", "no text")
         is_exchange = found.kind == "exchange"
+        # A loss on all answers must not take those in a prompt for something to learn.
+        masks_prompt = wanted.answers and not (wanted.completions or wanted.pairs)
         try:
             if found.kind == "pair":
                 content: Any = conversations.make_pair(*(_to_text(row.get(n)) for n in found.text))
@@ -399,11 +401,14 @@ class RowReader:
             if is_exchange:
                 name = str(found.answer)
                 answer = self._read_answer(name, row.get(name), unused, name == found.rejected)
-                content = conversations.make_exchange(value, answer, wanted.completions, rules)
+                is_marked = wanted.completions or masks_prompt
+                content = conversations.make_exchange(value, answer, is_marked, rules)
                 if not isinstance(answer, str) and found.kind == "exchange":
                     unused |= _find_unused(content, {n: row.get(n) for n in found.text})
             for name in found.frame:
                 content = self._frame_chat(content, found, name, row.get(name), unused)
+            if is_exchange and masks_prompt:
+                content = conversations.mask_prompt(content)
             _check_characters(content)
         except conversations.EmptyError:
             raise
@@ -504,20 +509,19 @@ class RowReader:
 
     @functools.cached_property
     def _uncounted_keys(self) -> tuple[str, ...]:
-        """The keys of a message that a chat template is not meant to write."""
+        """The keys of a message that no chat template writes, or that each has to write."""
         if switches(self.wanted.rules).reads_template_arguments:
-            return "role", COMPLETION, conversations.TEMPLATE_ARGUMENTS
-        return "role", COMPLETION
+            return "role", "content", COMPLETION, conversations.TEMPLATE_ARGUMENTS
+        return "role", "content", COMPLETION
 
     def _count_fields(self, record: Record, start: int = 0) -> None:
         messages, fields = record.content, self.account.fields
         for place, message in enumerate(messages[start:], start):
-            is_usual = message["role"] in (USER, ASSISTANT) or self.wanted.plain
-            if is_usual and len(message) == 2:
+            if len(message) == 2:
                 continue
             is_earlier = _is_earlier(messages, place)
             for key in message:
-                if key not in (*self._uncounted_keys, is_usual and "content"):
+                if key not in self._uncounted_keys:
                     at = message["role"], key, is_earlier
                     if at not in fields:
                         fields[at] = Field(key, messages, place, record.where, record.exchange)

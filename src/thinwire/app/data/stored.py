@@ -138,12 +138,16 @@ class StoredRecords(Sequence[Record]):
         found: np.ndarray = by_number[self.rows["label"]]
         return found
 
-    def hold_out(self, folder: Path, fraction: float, seed: int) -> StoredRecords:
+    def hold_out(
+        self, folder: Path, fraction: float, seed: int, leaders: np.ndarray
+    ) -> StoredRecords:
         """Move ``fraction`` of the records into ``folder``, but no more than an exact loss needs.
 
-        They are chosen by their content, among the records that occur only once.
+        They are chosen by their content, and records that occur only once are preferred. Each goes
+        where the record goes whose index it has in ``leaders``, and stays if that is negative.
         """
-        order = (self.rows["key"] ^ np.uint64(seed)) * np.uint64(_SPREAD)
+        order = (self.rows["key"][leaders] ^ np.uint64(seed)) * np.uint64(_SPREAD)
+        order[leaders < 0] = np.iinfo(np.uint64).max
         count = min(max(1, round(fraction * len(order))), len(order) - 1, _MOST_HELD)
         first = np.flatnonzero(order <= np.partition(order, count)[count])
         _, places, counts = np.unique(order[first], return_index=True, return_counts=True)

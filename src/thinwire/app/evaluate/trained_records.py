@@ -4,24 +4,19 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
-from thinwire.app.config.config import Config
-from thinwire.app.data.conversations import COMPLETION, SYSTEM, TEMPLATE_ARGUMENTS, Message
-from thinwire.app.data.record import Record, RecordList
-from thinwire.app.data.rows import add_system
-from thinwire.app.data.stored import hash_records
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.data.record import Record
 from thinwire.app.runs import held_out, run_exports
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.base import Data
-from thinwire.app.tasks.pretrained import sample_file
-from thinwire.app.tasks.pretrained.documents import find_held_out_end
-from thinwire.app.tasks.pretrained.mix import split_passages
+from thinwire.app.tasks.pretrained.earlier_runs import find_trained
 from thinwire.app.tasks.pretrained.texts import read_records
 from thinwire.utils.console.words import counted, listed
 
@@ -41,23 +36,24 @@ def find_overlap(config: Config, data: Data, folder: Path, split: str) -> Overla
     runs = [folder, *earlier] if config.data.is_whole else earlier
     runs = [run for run in runs if (run / KEPT_SAMPLES / OWNED).exists()]
     records = _read_scored_records(config, data, split) if runs else ()
-    trained: set[int] = set()
+    are_trained = np.zeros(len(records), bool)
     learners = []
     notes = [] if earlier else _note_stray_export(config, folder)
     notes = notes or _note_lost_run([folder, *earlier][-1])
     for run in runs:
         try:
-            numbers = _find_trained(records, run)
-        except sample_file.DamagedSamplesError as error:
+            are_known = find_trained(records, run)
+        except ConfigError as error:
             notes.append(f"note: {error}; the records that it was trained on are not recognized")
             continue
-        trained |= numbers
-        if numbers:
+        are_trained |= are_known
+        if are_known.any():
             learners.append("the run" if run == folder else run.name)
-    if trained:
-        share = f"{len(trained):,} of {counted(len(records), 'record')}"
+    count = int(are_trained.sum())
+    if count:
+        share = f"{count:,} of {counted(len(records), 'record')}"
         notes.append(f"note: {listed(learners)} had {share} in training, so the score flatters")
-    return Overlap(len(trained), notes)
+    return Overlap(count, notes)
 
 
 def _note_stray_export(config: Config, folder: Path) -> list[str]:
@@ -89,53 +85,3 @@ def _read_scored_records(config: Config, data: Data, split: str) -> Sequence[Rec
         return held_out.parse_records(json.loads(serialized or "[]"))
     dataset = read_records(config.replace_data(dataclasses.replace(config.data, system=None)))
     return (dataset.validation if split == "val" else dataset.test) or ()
-
-
-def _find_trained(records: Sequence[Record], run: Path) -> set[int]:
-    """Return the numbers of the records that a run has had. Raises DamagedSamplesError."""
-    hashes = sample_file.read_file(run / KEPT_SAMPLES / OWNED).hashes
-    if hashes is None:
-        return set()
-    trained = StoredRun(run).read_config().data
-    systems = {*filter(None, [trained.system, RunInfo.read_if_any(run).system])}
-    numbers = []
-    keys = []
-    for number, record in enumerate(records):
-        if isinstance(record.content, str):
-            forms = RecordList(_iter_text_forms(record, trained.held_out))
-        else:
-            forms = RecordList(x for side in record.sides for x in _iter_chat_forms(side, systems))
-        numbers += [number] * len(forms)
-        keys += hash_records(forms).tolist()
-    are_trained = np.isin(np.array(keys, np.uint64), hashes)
-    return {*np.array(numbers, np.int64)[are_trained].tolist()}
-
-
-def _iter_text_forms(record: Record, fraction: float) -> Iterator[Record]:
-    """Yield a text as training may have had it: whole, without its end, or in a mix's passages."""
-    yield record
-    head = record.content[: find_held_out_end(record.content, fraction)]
-    yield dataclasses.replace(record, content=head)
-    # The last passage may be a line that many texts end with.
-    yield from (passage for passage in split_passages([record]) if passage.unfinished)
-
-
-def _iter_chat_forms(record: Record, systems: Collection[str]) -> Iterator[Record]:
-    """Yield a chat as it is, without a system prompt, and with each of the ``systems``."""
-    unmarked = [{key: x for key, x in m.items() if key != COMPLETION} for m in record.content]
-    for chat in (record.content, unmarked) if unmarked != record.content else (unmarked,):
-        yield dataclasses.replace(record, content=chat)
-        bare = _remove_system(chat)
-        yield dataclasses.replace(record, content=bare)
-        for system in systems:
-            prompted = dataclasses.replace(record, content=bare)
-            add_system(prompted, system)
-            yield prompted
-
-
-def _remove_system(chat: list[Message]) -> list[Message]:
-    """Undo ``add_system``."""
-    if chat[0]["role"] != SYSTEM or len(chat) == 1:
-        return chat
-    moved = {key: x for key, x in chat[0].items() if key in ("tools", TEMPLATE_ARGUMENTS)}
-    return [chat[1] | moved, *chat[2:]]

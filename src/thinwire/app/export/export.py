@@ -35,7 +35,7 @@ from thinwire.app.runs.checkpoint import checkpoint_part, copied
 from thinwire.app.runs.checkpoint.latest import find_checkpoint
 from thinwire.app.runs.checkpoint.weights import MODEL_FILE
 from thinwire.app.runs.new_folder import atomic_folder, list_kept_folders
-from thinwire.app.runs.run_exports import read_card_metadata
+from thinwire.app.runs.run_exports import read_card_metadata, remember_run
 from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -338,13 +338,16 @@ def _write_card(
 ) -> model_usage.Usage:
     """Write the model card of the export in ``out``, and return how that export is used."""
     run = StoredRun(folder)
+    remember_run(folder)
+    is_for_quantized = form == "adapter" and config.model.dtype in QUANTIZED
+    held_in = config.model.dtype if is_for_quantized else None
     usage = model_usage.describe_usage(config, folder, form, out)
     publish.write_model_card(
         run.read_config(),
         form,
         step,
         out,
-        provenance.make_card_metadata(run.info.run, step, run.base_identity, held_type),
+        provenance.make_card_metadata(run.info.run, step, run.base_identity, held_type, held_in),
         usage.markdown,
         result.read_explanation(folder, step),
         usage.setup.max_pixels,

@@ -9,8 +9,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.config.config import ConfigError, LoraConfig
+from thinwire.app.config.config import QUANTIZED, ConfigError, LoraConfig
 from thinwire.app.config.model_kind import get_model_source, read_model_file, read_model_json
+from thinwire.app.config.spelling import CONFIG_FILE
+from thinwire.app.runs import run_exports
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.words import typed
 
 _CONFIG = "adapter_config.json"
@@ -85,7 +88,16 @@ def complete_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     commit = _read_base_commit(source, stored, given)
     typed_values = {name: value for name, value in given.items() if value is not None}
     values |= _derive_inputs(source, stored, get_model_source(values | typed_values | commit))
-    return values | dict(given) | commit
+    return values | _derive_dtype(source) | dict(given) | commit
+
+
+def _derive_dtype(source: str) -> dict[str, Any]:
+    """Return the type of a quantized base, without which its adapter is another model."""
+    dtype = run_exports.read_card_metadata(source).get("held_in")
+    run = run_exports.find_owner(Path(source))
+    if run is not None and run_exports.has_file(run, CONFIG_FILE):  # The card may be edited.
+        dtype = StoredRun(run).read_values().get("model.dtype")
+    return {"model.dtype": dtype} if isinstance(dtype, str) and dtype in QUANTIZED else {}
 
 
 def _read_base_commit(
@@ -98,9 +110,8 @@ def _read_base_commit(
     is_own_base = given.get("model.path") in (None, stored.get("base_model_name_or_path"))
     if not is_own_base or given.get("model.revision") or given.get("model.commit"):
         return {}
-    metadata = (read_model_file(source, "README.md") or "").partition("\n---\n")[0]
-    match = re.search(r'^thinwire_base_commit: "([0-9a-f]{40})"$', metadata, re.M)
-    return {"model.commit": match[1]} if match else {}
+    commit = str(run_exports.read_card_metadata(source).get("base_commit"))
+    return {"model.commit": commit} if re.fullmatch("[0-9a-f]{40}", commit) else {}
 
 
 def parse_layout(text: str) -> dict[str, Any]:

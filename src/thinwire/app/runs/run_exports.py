@@ -10,7 +10,9 @@ import re
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.config.config import ConfigError
+import xxhash
+
+from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.model_kind import read_model_file
 from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.runs import stored_settings
@@ -18,10 +20,11 @@ from thinwire.app.runs.run_info import RUN_FILE, RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import shell_line
+from thinwire.utils.digest_cache import find_cache_folder
 
 CARD = "README.md"
 #: The entries of a model card's metadata are these names behind ``thinwire_``.
-RECORDED = ("run", "step", "base_commit", "base_digest", "base_file", "merged_into")
+RECORDED = ("run", "step", "base_commit", "base_digest", "base_file", "merged_into", "held_in")
 
 
 def read_card_metadata(source: str | Path) -> dict[str, Any]:
@@ -61,21 +64,58 @@ def find_owner(folder: Path) -> Path | None:
     return run if run_id and is_own else None
 
 
-def list_continued_runs(run: Path) -> list[Path]:
-    """Return the run whose result ``run`` has trained further, and that one's, while they exist."""
-    runs = [run]
+def remember_run(run: Path) -> None:
+    """Note where a run is, so that an export outside its folder leads back to it."""
+    note = _locate_note(RunInfo.read_if_any(run).run)
+    # Without the note, the run's records are only not recognized.
+    with contextlib.suppress(OSError):
+        note.parent.mkdir(parents=True, exist_ok=True)
+        note.write_bytes(os.fsencode(run.absolute()))
+
+
+def _locate_note(run_id: object) -> Path:
+    return find_cache_folder() / "runs" / xxhash.xxh3_64_hexdigest(repr(run_id).encode())
+
+
+def _find_exporter(folder: Path) -> Path | None:
+    """Return the run that has exported ``folder``, also to a place outside its own."""
+    owner = find_owner(folder)
+    if owner is not None or not is_loadable(folder):
+        return owner
+    run_id = read_card_metadata(folder).get("run")
+    with contextlib.suppress(OSError):
+        run = Path(os.fsdecode(_locate_note(run_id).read_bytes()))
+        if RunInfo.read_if_any(run).run == run_id:
+            return run
+    return None
+
+
+def list_earlier_runs(config: Config, recorded: str = "") -> list[Path]:
+    """Return the run whose result a run trains further, and that one's, while they exist.
+
+    ``recorded`` is the id that a stored run has noted for the first of them.
+    """
+    runs: list[Path] = []
     with contextlib.suppress(ConfigError):  # The settings of an earlier run may be damaged.
         while True:
-            config = StoredRun(runs[-1]).read_config()
-            earlier = find_owner(Path(config.lora.adapter or config.model.path or ""))
+            earlier = _find_exporter(Path(config.lora.adapter or config.model.path or ""))
             if earlier is None or earlier.resolve() in map(Path.resolve, runs):
                 break
-            recorded = RunInfo.read_if_any(runs[-1]).continues
-            if recorded not in ("", RunInfo.read_if_any(earlier).run):
+            info = RunInfo.read_if_any(earlier)
+            if recorded not in ("", info.run):
                 break  # Another run has taken its folder.
-            StoredRun(earlier).read_config()
+            config = StoredRun(earlier).read_config()
+            recorded = info.continues
             runs.append(earlier)
-    return runs[1:]
+    return runs
+
+
+def list_continued_runs(run: Path) -> list[Path]:
+    """Return ``list_earlier_runs`` of a stored run."""
+    with contextlib.suppress(ConfigError):
+        runs = list_earlier_runs(StoredRun(run).read_config(), RunInfo.read_if_any(run).continues)
+        return [earlier for earlier in runs if earlier.resolve() != run.resolve()]
+    return []
 
 
 def is_result(folder: Path, run: Path) -> bool:
@@ -123,6 +163,7 @@ def find_model(source: str) -> str:
     for folder in filter(is_loadable, map(Path, filter(None, [own, run / f"export-{form}"]))):
         is_own = read_card_metadata(folder).get("run", run_id) == run_id
         if is_own and is_result(folder, run):
+            remember_run(run)
             return str(folder)
     export = shell_line("thinwire", "export", str(run), "--to", form)
     raise ConfigError(f"{run} has not exported its present result; first type: {export}")

@@ -28,6 +28,7 @@ NO_LIMIT = 1 << 30  # the positions of a model that takes texts of any length
 INITIAL_PREFIX = "initial."
 
 if TYPE_CHECKING:
+    import numpy as np
     import torch
     from torch import Tensor, nn
 
@@ -85,7 +86,9 @@ class Data(ABC):
     images: ImageSet | None = None
     #: Why a new run is refused, if its model sees and the images of the data would go unused.
     unused_images: str | None = None
-    #: The value of ``data.pinned`` with which the records were split.
+    #: The result of ``hash_trained`` for the records that are trained on.
+    hashes: np.ndarray | None = None
+    #: The value of ``data.pinned`` that gives the same splits.
     pinned: Sequence[int] = ()
     #: The folder with the files of samples that the data are mapped from, if there is one.
     folder: Path | None = None

@@ -53,9 +53,9 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
     return Request(data.path, columns, form, data.validation_path, names, data.held_out, data.seed)
 
 
-def why_field_unused(field: Field) -> str | None:
+def why_field_unused(field: Field) -> str:
     """Return why a field of messages is lost if only their contents are used."""
-    return None if field.key == "content" else "only the contents of messages are used"
+    return "only the contents of messages are used"
 
 
 def _wants_images(config: Config) -> bool | None:

@@ -56,22 +56,24 @@ def load_on_ranks(
     rank = dist.get_rank()
     world_size = dist.get_world_size()
 
-    def load(config: ResolvedConfig) -> tuple[ResolvedConfig, Data | None]:
+    def load(config: ResolvedConfig, data: Data | None) -> tuple[ResolvedConfig, Data | None]:
         # A machine with its own copy of large data tokenizes for minutes, while others are ready.
         timeout = config.pipeline.first_deadline
         with status_line.doing("reading the data …"), wait_for_all_ranks(timeout):
-            if not needs_data(config, rank, world_size):
-                return config, None
+            if data is not None or not needs_data(config, rank, world_size):
+                return config, data
             if is_scored and folder is not None:
                 return load_scored_data(config, folder, scratch)
             return load_run_data(config, folder, scratch)
 
-    config, data = load(config)
+    config, data = load(config, None)
     if not config.data.own:
-        # Only the first rank is sure to have the records that the run has kept of its data.
+        # Only the first rank is sure to know what this run and earlier ones have held out.
         pinned, earlier = ranks.gather_json([config.data.pinned, config.data.earlier_digests])[0]
         if pinned:
-            config, data = load(replace_data(config, pinned=pinned))
+            if [*config.data.pinned] != pinned:
+                data = None
+            config, data = load(replace_data(config, pinned=pinned), data)
         config = replace_data(config, earlier_digests=earlier)
     return broadcast_data_outline(config, data, rank, world_size)
 

@@ -161,7 +161,7 @@ def test_eos_ends_each_answer_of_a_template_without_a_stop_token(tmp_path: Path)
 
 def test_a_template_that_leaves_out_a_question_is_refused(tmp_path: Path) -> None:
     ours = Tokenizer(saved(tmp_path, PLAIN.replace("in messages", "in messages[-4:]")))
-    with pytest.raises(ConfigError, match=r"a\.jsonl line 1: the answers can't be found"):
+    with pytest.raises(ConfigError, match=r"a\.jsonl line 1: it has a user message, which"):
         tokens(ours, said(*"abcdef"))
 
 
@@ -173,7 +173,7 @@ def test_more_turns_need_no_more_renderings(tmp_path: Path, monkeypatch: Any) ->
         ours.hf, "apply_chat_template", lambda *a, **k: calls.append(1) or apply(*a, **k)
     )
     tokens(ours, said(*"ab" * 50))
-    assert len(calls) == 2
+    assert len(calls) == 3  # One shows that the template writes each message of such a chat.
 
 
 def test_a_text_with_bos_gets_no_second_one(tmp_path: Path) -> None:

@@ -225,3 +225,29 @@ def test_the_folder_above_an_adapter_leads_to_the_adapter(tmp_path):
     prepare(tmp_path)
     save_adapter(tmp_path)
     assert "name an adapter in it, as given" in finetune(tmp_path, model=".", code=2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("end", "code"), [("<|im_end|>", 0), ("{{ eos_token }}", 2)])
+def test_another_end_token_is_refused_if_it_changes_the_chats(end, code, tmp_path):
+    prepare(tmp_path)
+    save_adapter(tmp_path)
+    (folder,) = [path.parent for path in tmp_path.glob("*/adapter_config.json")]
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "base", eos_token="<done>")
+    tokenizer.chat_template = tokenizer.chat_template.replace("<|im_end|>", end)
+    tokenizer.save_pretrained(folder)
+    shown = finetune(tmp_path, "--steps=1", model=folder.name, code=code)
+    assert ("writes '<done>' where that of its base writes '</s>'" in shown) == bool(code)
+
+
+@pytest.mark.long
+def test_an_adapter_outside_its_run_keeps_its_quantized_base(tmp_path):
+    prepare(tmp_path)
+    finetune(tmp_path, *WHOLE, "--model.dtype=nf4", "--export-to=tuned")
+    forks.done("export", "run", "--out=merged", cwd=tmp_path)
+    merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
+    expected = pytest.approx(loss_of_answers(merged, tmp_path), abs=1e-3)
+    scored = forks.done("eval", "tuned", "chats.jsonl", "--json", "--device=cpu", cwd=tmp_path)
+    assert json.loads(scored.stdout)["scores"][0]["loss"] == expected
+    finetune(tmp_path, *WHOLE, model="tuned", out="further")
+    assert first_loss(tmp_path / "further") == expected

@@ -46,7 +46,8 @@ def test_a_command_tokenizes_once_and_keeps_private_parts_apart(model, tmp_path,
     assert load(model, tmp_path, scratch=tmp_path).sha256 == first.sha256
     held = [record["content"][1]["content"] for record in json.loads(first.held_out)]
     chats = (f"user\xff?\xffassistant\xff{mark}" for mark in MARKS[:40] if mark not in held)
-    assert {*first.hashes} == {xxhash.xxh3_64_intdigest(chat.encode("latin-1")) for chat in chats}
+    assert {*first.hashes} > {xxhash.xxh3_64_intdigest(chat.encode("latin-1")) for chat in chats}
+    assert len(first.hashes) == 2 * (40 - len(held))  # Each chat has one for its turn too.
     sent = sample_file.read_file(first.folder / SAMPLES)
     assert (sent.hashes, sent.held_out) == (None, "")
     assert not len(sample_file.read_file(first.folder / OWNED).train.tokens)
@@ -259,7 +260,7 @@ def test_damaged_samples_are_made_again_or_refused(model, tmp_path):
 
 def run_with_another_reader(words):
     """Hold out other records than today's reader does, and lose one of the rest."""
-    validation.split_validation = lambda records, data: (records[4:], records[:3])
+    validation.split_validation = lambda records, *_: (records[4:], records[:3])
     return forks.command(words)
 
 

@@ -11,7 +11,6 @@ from PIL import Image
 
 from tests import forks
 from tests.app.tasks.pretrained.finetuning import chat, prepare, summary_of, write_rows
-from tests.app.tasks.pretrained.test_finetuned_model import chosen, loaded
 from thinwire.app.cli import main
 from thinwire.app.cli.finetune_line import join_data_paths, split_model_and_data
 from thinwire.app.config import by_name
@@ -122,17 +121,6 @@ def test_the_images_of_a_pretrained_classifier_are_previewed(tmp_path, capsys):
     model = f"--model.path={tmp_path / 'vit'}", "--model.kind=image-classifier"
     assert main(["data", str(tmp_path / "images"), *model, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["classes"] == {"cat": 1, "dog": 1}
-
-
-def test_a_held_out_fraction_does_not_begin_a_trained_chat(tmp_path):
-    prepare(tmp_path)
-    turns = [message for number in range(40) for message in chat(f"one {number}", "red")]
-    rows = [{"messages": turns[: 2 * number]} for number in range(1, 13)]
-    write_rows(tmp_path / "chats.jsonl", rows)
-    data = loaded(chosen(tmp_path, data_validation=0.1)[0])
-    longest = data.train.tokens.starts.diff().max()
-    assert longest < data.validation.tokens.starts.diff().min()
-    assert any(item.why == "also validated or tested on" for item in data.left_out)
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ import pytest
 import tokenizers
 import transformers
 
+from thinwire.app.config.config import ConfigError
 from thinwire.app.data.record import Record
 from thinwire.app.tasks.pretrained.chats.rows import GROUPED, WHOLE, describe_turns
 from thinwire.app.tasks.pretrained.preferences.tokens import encode_pairs
@@ -220,11 +221,21 @@ def test_with_the_loss_on_all_tokens_each_message_counts_once(tmp_path, name):
     assert sorted(find_words(counted)) == sorted(find_words(str(chat)))
 
 
-@pytest.mark.parametrize("name", ["gptoss", "qwen3"])
-def test_a_question_after_a_late_system_message_counts_with_the_loss_on_all(tmp_path, name):
-    tokenizer = Tokenizer(save_tokenizer(tmp_path, name))
+def make_chat_with_late_system():
     chat = make_chat(random.Random(0), 2, reasoning=1)
     chat.insert(2, {"role": "system", "content": "Be brief."})
+    return chat
+
+
+def test_a_late_system_message_that_the_template_drops_makes_a_chat_unusable(tmp_path):
+    tokenizer = Tokenizer(save_tokenizer(tmp_path, "gptoss"))
+    with pytest.raises(ConfigError, match="it has a system message, which"):
+        encode(tokenizer, make_chat_with_late_system(), "all")
+
+
+def test_a_question_after_a_late_system_message_counts_with_the_loss_on_all(tmp_path):
+    tokenizer = Tokenizer(save_tokenizer(tmp_path, "qwen3"))
+    chat = make_chat_with_late_system()
     row = encode(tokenizer, chat, "all")
     counted = tokenizer.hf.decode([*itertools.compress(row.ids, row.mask)])
     assert sorted(find_words(counted)) == sorted(find_words(str(chat)))

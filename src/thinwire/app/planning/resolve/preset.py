@@ -219,7 +219,11 @@ def _suit_texts(
         records = None if config.data.mix else records
         # The run reports an error itself, with what it knows of the machines by then.
         with contextlib.suppress(ConfigError):
-            CausalTask().load_texts(_resolve_alone(given, recipe), scratch, tokenizer, records)
+            data = CausalTask().load_texts(
+                _resolve_alone(given, recipe), scratch, tokenizer, records
+            )
+            if data.pinned and data.records:  # Earlier runs may have left fewer to hold out.
+                held_out = min(held_out, data.records["held_out"])
     return recipe, held_out, treatment.line, token_lines
 
 

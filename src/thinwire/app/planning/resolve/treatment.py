@@ -27,6 +27,7 @@ from thinwire.app.tasks.pretrained.documents import count_samples, splits_texts
 from thinwire.app.tasks.pretrained.image_chats.catalog import show_images
 from thinwire.app.tasks.pretrained.meta_model import load_hf_config, read_max_positions
 from thinwire.app.tasks.pretrained.mix import list_usual_epoch
+from thinwire.app.tasks.pretrained.parts import check_truncated_share
 from thinwire.app.tasks.pretrained.preferences.tokens import encode_pairs
 from thinwire.app.tasks.pretrained.samples import round_to_bucket
 from thinwire.app.tasks.pretrained.screening import keep_usable, retry_screened
@@ -100,10 +101,10 @@ def _treat_records(
     pack = records.are_texts if pack is None else pack
     with_loss = config.replace_data(dataclasses.replace(config.data, loss=loss))
 
-    def encode(some: Sequence[Record]) -> Tokens:
+    def encode(some: Sequence[Record], context: int = config.model.context) -> Tokens:
         if is_large:  # Their unusable records are counted only when the run tokenizes all.
             some = keep_usable(with_loss, tokenizer, some) or some
-        return tokenizer.encode_for_lm(some, with_loss.data.loss, config.model.context or None)
+        return tokenizer.encode_for_lm(some, with_loss.data.loss, context or None)
 
     sample = _sample(records)
     tokens = encode(sample)
@@ -144,8 +145,8 @@ def treat_pairs(config: Config, tokenizer: Tokenizer, splits: Records) -> Treatm
 
 
 def _treat_pairs(config: Config, tokenizer: Tokenizer, splits: Records) -> Treatment:
-    def measure(pairs: Sequence[Record]) -> np.ndarray:
-        return np.array([max(pair.sizes) for pair in encode_pairs(pairs, tokenizer)])
+    def measure(pairs: Sequence[Record], context: int | None = None) -> np.ndarray:
+        return np.array([max(pair.sizes) for pair in encode_pairs(pairs, tokenizer, context)])
 
     longest = measure([pair for part in splits.parts.values() for pair in _find_longest(part)])
     sizes = longest
@@ -154,6 +155,8 @@ def _treat_pairs(config: Config, tokenizer: Tokenizer, splits: Records) -> Treat
     if len(train) <= _SAMPLED_TEXTS or longest.max() > _LONG_TOKENS:
         sizes = measure(_sample(train))
     context, reason = _choose_context(config, sizes, int(longest.max()))
+    if longest.max() > context:
+        _check_truncation(config, _sample(train), measure, context)
     subject = f"{counted(len(train), 'pair')} of a chosen and a rejected answer"
     line = f"{subject}, each with its prompt in a context of {context:,} tokens, {reason}"
     held_out = None if splits.validation is None else len(splits.validation)
@@ -161,15 +164,15 @@ def _treat_pairs(config: Config, tokenizer: Tokenizer, splits: Records) -> Treat
 
 
 def _fit_unpacked(
-    config: Config, encode: Callable[[Sequence[Record]], Tokens], splits: Records
+    config: Config, encode: Callable[[Sequence[Record], int], Tokens], splits: Records
 ) -> tuple[int, str, int]:
     """Return the context for records that are not packed, the reason, and the number of samples.
 
     Plain texts are split into pieces, so beside chats they have no say in the context.
     """
 
-    def measure(records: Sequence[Record]) -> np.ndarray:
-        return encode(records).starts.diff().numpy()
+    def measure(records: Sequence[Record], context: int = config.model.context) -> np.ndarray:
+        return encode(records, context).starts.diff().numpy()
 
     train = list_usual_epoch(splits)
     is_split = splits_texts(config)
@@ -182,8 +185,11 @@ def _fit_unpacked(
     else:
         parts = splits.parts.values()
         others = [x for part in parts for x in _find_longest(part, ~(part.mark_texts() & is_split))]
-        sizes = measure(_sample(train, ~are_split))
+        chats = _sample(train, ~are_split)
+        sizes = measure(chats)
         context, reason = _choose_context(config, sizes, int(measure(others).max()))
+        if sizes.max() > context:
+            _check_truncation(config, chats, measure, context)
     pieces = np.ceil((documents - 1).clip(min=1) / context).mean() if len(documents) else 1
     return context, reason, len(train) + round((pieces - 1) * are_split.sum())
 
@@ -202,6 +208,18 @@ def _choose_context(
     if longest > context:
         reason += f" and is {fate}"
     return context, reason
+
+
+def _check_truncation(
+    config: Config,
+    records: Sequence[Record],
+    measure: Callable[[Sequence[Record], int], np.ndarray],
+    context: int,
+) -> None:
+    """Refuse a chosen ``context`` that would cut the ends off too many of the ``records``."""
+    # A chat has fewer branches once the context is known.
+    sizes = measure(records, context)
+    check_truncated_share(config, int((sizes > context).sum()), len(sizes), context)
 
 
 def _list_unsplit_chats(splits: Records, trains_on_texts: bool) -> list[Record]:
@@ -240,8 +258,8 @@ def _choose_chat_loss(
         return "completion"  # The template would write its tags a second time.
     if not any(message["role"] == ASSISTANT for chat in chats for message in chat.content[:-1]):
         return ASSISTANT
-    # Earlier answers in a prompt are not to be learned, which only "completion" can do. But it
-    # writes a row of two plain texts without the template, so it must not meet one.
+    # Prompts with earlier answers are trained as in TRL, by "completion". But that writes a row of
+    # two plain texts without the template, so it must not meet one.
     marked = _read_with_loss(config, "completion").parts.values()
     chats = [chat for part in marked for chat in _sample(part, ~part.mark_texts())]
     return ASSISTANT if any(find_completion(chat.content)[1] for chat in chats) else "completion"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,8 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.config import KINDS, TEXTS, Config, ConfigError
 from thinwire.app.config.model_kind import read_model_json
+from thinwire.app.data.conversations import ASSISTANT, USER
 from thinwire.app.data.rules import switches
 from thinwire.app.runs import run_exports
 from thinwire.app.runs.adapter_config import MERGE
@@ -19,12 +21,20 @@ from thinwire.app.runs.base_config import find_differing_entry
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.adapters import ADAPTER_FILE, PEFT_PREFIX, ROWS_SUFFIX
 from thinwire.app.tasks.pretrained.base_model import provenance
+from thinwire.app.tasks.pretrained.chats.probes import make_message
+from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length
+from thinwire.app.tasks.pretrained.hf_tokenizer import load_hf_tokenizer
 from thinwire.app.tasks.pretrained.model import Pretrained, build_unsplit_model
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.models import token_rows
 from thinwire.models.files import Files, open_tensors
 from thinwire.models.stored_weights import plain_name
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import one_line, printable
+
+_TOKENIZER_CONFIG = "tokenizer_config.json"
+#: Tokenizers may differ in how they treat capitals, digits, blanks and accents.
+_TRIAL = "A trial of 2026 words:\n  de\u0301j\u00e0 vu, \u65e5\u672c."
 
 
 def load_adapter_weights(config: Config, classes: Sequence[str]) -> dict[str, Tensor]:
@@ -36,6 +46,7 @@ def load_adapter_weights(config: Config, classes: Sequence[str]) -> dict[str, Te
     source = config.lora.adapter
     assert source is not None
     provenance.check_adapter(source, config.model.source)
+    _check_tokenizer(config, source)
     model = build_unsplit_model(config, config.lora, classes)
     try:
         stored = _read_adapter_file(source)
@@ -60,6 +71,41 @@ def note_edited_base(config: Config) -> None:
             f"note: {config.lora.adapter} was trained with another {printable(entry)} than "
             f"config.json of {config.model.path} has now; the earlier file is in {kept}"
         )
+
+
+def _check_tokenizer(config: Config, source: str) -> None:
+    """Raise ConfigError if an adapter's tokenizer gives other tokens than its base's.
+
+    The run takes the base's, and only the template from the adapter.
+    """
+    if KINDS[config.model.kind] not in TEXTS or not read_model_json(source, _TOKENIZER_CONFIG):
+        return
+    base = Tokenizer.from_config(config).hf
+    try:
+        own = load_hf_tokenizer(source)
+    except ConfigError:  # The adapter has only some files of a tokenizer.
+        return
+    own_ids = _encode_trial(own, base.chat_template)
+    base_ids = _encode_trial(base, base.chat_template)
+    if own_ids == base_ids:
+        return
+    start = common_prefix_length(own_ids, base_ids)
+    own_token = "".join(own.convert_ids_to_tokens(own_ids[start : start + 1]))
+    base_token = "".join(base.convert_ids_to_tokens(base_ids[start : start + 1]))
+    raise ConfigError(
+        f"the tokenizer of the adapter {source} writes {own_token!r} where that of its base writes "
+        f"{base_token!r}; give --model.path a copy of the base with the adapter's tokenizer files"
+    )
+
+
+def _encode_trial(tokenizer: Any, template: Any) -> list[int]:
+    """Return the tokens of a short chat or, if ``template`` writes none, of a text with its end."""
+    chat = [make_message(role, _TRIAL) for role in (USER, ASSISTANT, USER, ASSISTANT)]
+    tokenizer.chat_template = template
+    # A template may raise any error, which the run reports for its own chats.
+    with contextlib.suppress(Exception):
+        return [*tokenizer.apply_chat_template(chat, return_dict=True)["input_ids"]]
+    return [*tokenizer(_TRIAL + (tokenizer.eos_token or ""))["input_ids"]]
 
 
 def _read_adapter_file(source: str) -> dict[str, Tensor]:

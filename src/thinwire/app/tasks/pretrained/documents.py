@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from thinwire.app.config.config import CAUSAL, KINDS, Config
 from thinwire.app.data.record import Record
@@ -16,6 +16,7 @@ _MANY = 10
 _LONG = 4000  # characters from which a row of a table counts as a document
 _MIN_TAIL = 32  # characters; a shorter end gives no loss worth knowing
 _LAST_WORD = re.compile(r"(?<=\S)\s+\S{0,64}\Z")
+_PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
 
 
 def splits_texts(config: Config) -> bool:
@@ -54,6 +55,17 @@ def hold_out_ends(
             heads.append(dataclasses.replace(record, content=text[:cut], unfinished=True))
             tails.append(dataclasses.replace(record, content=text[cut:]))
     return heads, tails, others
+
+
+def split_passages(records: Sequence[Record]) -> Iterator[Record]:
+    """Yield each chat as it is, and each text in passages."""
+    for record in records:
+        if isinstance(record.content, str):
+            for passage in _PASSAGE.finditer(record.content):
+                goes_on = passage.end() < len(record.content)
+                yield dataclasses.replace(record, content=passage[0], unfinished=goes_on)
+        else:
+            yield record
 
 
 def find_held_out_end(text: str, fraction: float) -> int:

@@ -39,7 +39,8 @@ from thinwire.app.data.unusable import Fault, Faults, Tried
 from thinwire.app.tasks.batches import epoch_order
 from thinwire.app.tasks.limits import count_needed_samples
 from thinwire.app.tasks.pretrained.documents import find_last_word
-from thinwire.app.tasks.pretrained.parts import SplitBuilder, TextSplit
+from thinwire.app.tasks.pretrained.earlier_runs import hash_trained
+from thinwire.app.tasks.pretrained.parts import SplitBuilder, TextSplit, check_truncated_share
 from thinwire.app.tasks.pretrained.screening import (
     check_faults,
     count_by_file,
@@ -72,7 +73,7 @@ class LargeSplit(NamedTuple):
     Attributes:
         split: The samples, which are mapped from their spool.
         digest: The hash of all records and of the first block, whatever the number of blocks.
-        hashes: The result of ``hash_records`` for the records that have been tokenized.
+        hashes: The result of ``hash_trained`` for the records that have been tokenized.
         targets: The number of targets from each file.
         faults: The records among these that can't be used.
         largest_token: The highest id.
@@ -102,6 +103,7 @@ class _Tokenized(NamedTuple):
     counts: dict[str, Any]
     targets: collections.Counter[str]
     faults: tuple[Fault, ...]
+    hashes: np.ndarray
 
 
 def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | None) -> LargeSplit:
@@ -127,6 +129,7 @@ def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | Non
     faults = Faults()
     targets = collections.Counter[str]()
     rows = count_other_rows(dataset)
+    hashes = []
     results = _map_chunks(builder, (_read_chunk(records, x) for x in chunks), len(chunks))
     with contextlib.closing(results), Bar("tokenizing", 1, console(True)) as bar:
         progress = 0.0
@@ -134,6 +137,7 @@ def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | Non
             writer.add_chunk(result.arrays)
             builder.add_counts(result.counts)
             targets += result.targets
+            hashes.append(result.hashes)
             faults.extend(result.faults)
             # A file that is all wrong fails early.
             tried = Tried.ALL if done == len(chunks) else Tried.SOME
@@ -148,6 +152,7 @@ def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | Non
                 if writer.num_samples >= needed:
                     break
     taken = np.concatenate(chunks[:done])
+    check_truncated_share(config, builder.num_truncated, len(taken), builder.context)
     notes = []
     if done < len(chunks):
         check_faults([], faults, count_by_file(records.select(taken)), Tried.DRAWN)
@@ -156,8 +161,9 @@ def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | Non
             "records are drawn at random and tokenized; the counts are of these"
         )
     split = writer.finish(is_partial=done < len(chunks))
-    hashes = hash_records(records)[taken]
-    return LargeSplit(split, digest.digest(), hashes, targets, faults, writer.largest_token, notes)
+    # A chunk's pieces of a long text end at other places than the stored ones.
+    trained = np.unique(np.concatenate([hash_records(records)[taken], *hashes]))
+    return LargeSplit(split, digest.digest(), trained, targets, faults, writer.largest_token, notes)
 
 
 def _ends_block(num_chunks: int) -> bool:
@@ -269,7 +275,10 @@ class _ChunkTokenizer:
         builder = SplitBuilder(self._config, tokenizer, (), context, self._packed)
         split = builder.pack_split(builder.build_split(chunk.records, leads))
         targets = count_targets_by_file(split)
-        return _Tokenized(split.to_arrays(), builder.get_counts(), targets, faults.to_tuple())
+        hashes = hash_trained(chunk.records)
+        return _Tokenized(
+            split.to_arrays(), builder.get_counts(), targets, faults.to_tuple(), hashes
+        )
 
 
 def _map_chunks(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-import re
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 
@@ -16,9 +15,9 @@ from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords
 from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks.batches import Pool, spaced_indices
+from thinwire.app.tasks.pretrained.documents import split_passages
+from thinwire.app.tasks.pretrained.earlier_runs import EarlierRuns
 from thinwire.app.tasks.pretrained.validation import list_images, split_validation
-
-_PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -51,6 +50,7 @@ def list_usual_epoch(dataset: Records) -> RecordList | StoredRecords:
 
 def mix_datasets(
     data: DataConfig,
+    earlier: EarlierRuns,
     read: Callable[[str], Records],
     splits: bool = False,
     count_samples: Callable[[Sequence[Record]], int] = len,
@@ -66,7 +66,7 @@ def mix_datasets(
     for path, dataset in sets.items():
         training[path] = [*split_passages(dataset.train)] if splits else dataset.train
         if dataset.validation is None and data.validation != 0 and len(training[path]) > 1:
-            training[path], held_out = split_validation(training[path], data)
+            training[path], held_out = split_validation(training[path], data, earlier)
             validation += held_out
         elif not (validation and data.validation_path):  # which all have read
             validation += dataset.validation or ()
@@ -134,14 +134,3 @@ def _repeat_unevenly(records: Sequence[Record], count: int) -> list[Record]:
     """
     rounds = -(-count // len(records)) * len(records)
     return [records[k * rounds // count % len(records)] for k in range(count)]
-
-
-def split_passages(records: Sequence[Record]) -> Iterator[Record]:
-    """Yield each chat as it is, and each text in passages."""
-    for record in records:
-        if isinstance(record.content, str):
-            for passage in _PASSAGE.finditer(record.content):
-                goes_on = passage.end() < len(record.content)
-                yield dataclasses.replace(record, content=passage[0], unfinished=goes_on)
-        else:
-            yield record

@@ -8,6 +8,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -17,6 +18,7 @@ from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks import batches
 from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.batches import Batch, Pool
+from thinwire.app.tasks.pretrained.earlier_runs import EarlierRuns, hash_trained
 from thinwire.app.tasks.pretrained.hf_tokenizer import choose_pad_token
 from thinwire.app.tasks.pretrained.mix import Mix
 from thinwire.app.tasks.pretrained.parts import count_truncated
@@ -25,7 +27,7 @@ from thinwire.app.tasks.pretrained.samples import TextSamples, round_to_bucket
 from thinwire.app.tasks.pretrained.texts import list_left_out, read_records
 from thinwire.app.tasks.pretrained.token_lists import Tokens, tokens_from_lists
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
-from thinwire.app.tasks.pretrained.validation import split_validation
+from thinwire.app.tasks.pretrained.validation import pin_held_out, split_validation
 from thinwire.utils.console.words import counted
 
 
@@ -59,6 +61,11 @@ class Pairs(Data):
     skipped: Mapping[str, int]
     notes: Sequence[str] = ()
     left_out: Sequence[LeftOut] = ()
+    hashes: np.ndarray | None = None
+    pinned: Sequence[int] = ()
+
+    def drop_remarks(self) -> Pairs:
+        return dataclasses.replace(super().drop_remarks(), hashes=None)
 
     def drop_training(self) -> Pairs:
         held = self.validation if len(self.validation.inputs) else self.test
@@ -130,9 +137,10 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
         limit = min(limit, config.model.context or limit)
     assert data.path is not None
     dataset = read_records(config)
+    earlier = EarlierRuns.find(config)
     both: Sequence[Sequence[Record]] = (dataset.train, dataset.validation or ())
     if dataset.validation is None and data.validation != 0:
-        both = split_validation(dataset.train, data)
+        both = split_validation(dataset.train, data, earlier)
     tokenizer = Tokenizer.from_config(config)
     builder = PairBuilder(config, tokenizer, model, limit)
     empty = PairSplit(tokens_from_lists([]), tokens_from_lists([]))
@@ -161,6 +169,8 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
         dataset.skipped,
         dataset.notes,
         list_left_out(config, dataset, tokenizer),
+        hashes=hash_trained(both[0]),
+        pinned=pin_held_out(data, earlier, both[1], dataset.test),
     )
 
 

@@ -43,6 +43,7 @@ _TOKEN_ARRAYS = {
 }
 _SPLIT_ARRAYS = dict.fromkeys(["labels", "prefixes", "spans", "order"], torch.int64)
 _SPLIT_ARRAYS["places"] = torch.uint8
+_MAX_TRUNCATED = 0.05  # the share of samples that a default may cut
 _MAX_LOST = 3  # texts that are named
 #: The attributes in which a ``SplitBuilder`` counts.
 _COUNTS = (
@@ -389,6 +390,17 @@ def _strip_padding(tokens: Tokens, pad: int) -> Tokens:
         stops = (at + 1 for at in range(end - 1, first, -1) if ids[at] != pad)
         spans.append((first, next(stops, min(first + 1, end))))
     return spans_to_texts(tokens, spans)
+
+
+def check_truncated_share(config: Config, count: int, total: int, context: int) -> None:
+    """Raise ConfigError if a default cuts too many samples, whose answers then never end."""
+    is_chosen = config.model.context or config.data.long_texts or config.data.is_whole
+    if count > _MAX_TRUNCATED * total and not is_chosen:
+        raise ConfigError(
+            f"{count / total:.0%} of the samples of {config.data.path} have more than the context "
+            f"of {context:,} tokens, and would lose the ends of their answers; give a larger "
+            "--model.context if the model takes it, or --data.long-texts drop or truncate"
+        )
 
 
 def count_truncated(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
-from thinwire.app.data.conversations import ASSISTANT, USER
+from thinwire.app.data.conversations import ASSISTANT, USER, is_learned
 from thinwire.app.data.record import Record
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
@@ -31,12 +31,13 @@ def find_answers(record: Record) -> list[int]:
 
 
 def extract_prompt(record: Record, tokenizer: Tokenizer, loss: str = "completion") -> Prompt | None:
-    """Return the prompt that a chat program sends for a record's first answer, and that answer.
+    """Return a record's first answer that is learned, and the prompt that is sent for it.
 
     Where a run with this ``data.loss`` uses no chat template, the prompt is as it was trained.
     Returns None if the record has no answer to a prompt.
     """
-    if isinstance(record.content, str) or not (answers := find_answers(record)):
+    answers = [at for at in find_answers(record) if is_learned(record.content[at])]
+    if not answers:
         return None
     end = answers[0]
     record = tokenizer.pin_mode(record)  # Its later answers count for that too.

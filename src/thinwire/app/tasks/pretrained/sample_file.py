@@ -78,7 +78,7 @@ def write_sent_file(texts: Texts, path: Path) -> None:
 
 
 def write_file(texts: Texts, path: Path) -> None:
-    """Write a file that only its owner can read. Raises OSError."""
+    """Write a file of samples. Raises OSError."""
     array_file.write_file(path, array_file.serialize(VERSION, *_to_arrays(texts, with_tokens=True)))
 
 

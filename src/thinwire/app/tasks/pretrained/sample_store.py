@@ -25,7 +25,7 @@ from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.lock import FolderInUseError, FolderLock
 
 #: These change no token. The date, the dtype and the thinking are filled in after the first read.
-_NOT_IN_KEY = ("dtype", "thinking", "estimate_lengths", "earlier_digests", "kept")
+_NOT_IN_KEY = ("dtype", "thinking", "estimate_lengths", "earlier_digests", "is_split", "kept")
 
 
 def load_samples(config: Config, scratch: Path | None, tokenize: Callable[[], Texts]) -> Texts:

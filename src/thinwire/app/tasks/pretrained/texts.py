@@ -34,6 +34,7 @@ from thinwire.app.tasks.pretrained.chats.checks import (
     list_unreasoned,
 )
 from thinwire.app.tasks.pretrained.documents import count_samples, splits_texts
+from thinwire.app.tasks.pretrained.earlier_runs import EarlierRuns
 from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
 from thinwire.app.tasks.pretrained.example_prompts import Example, pick_examples
 from thinwire.app.tasks.pretrained.hf_tokenizer import choose_pad_token
@@ -57,8 +58,10 @@ from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.app.tasks.pretrained.training_split import build_training_split
 from thinwire.app.tasks.pretrained.validation import (
     describe_trained_images,
+    drop_trained,
     hold_out_tail,
     list_images,
+    pin_held_out,
     split_records,
 )
 from thinwire.models.images.table import FIRST_ID
@@ -87,7 +90,6 @@ class Texts(Data):
         arguments: The chat template's arguments for most chats; None if no chat is trained.
         examples: The prompts whose answers the run shows before and after training.
         num_examples: The value of ``train.examples`` for which they were picked.
-        hashes: The result of ``hash_records`` for the records that are trained on.
     """
 
     # The samples.
@@ -133,8 +135,10 @@ class Texts(Data):
 
         They then decide which prefixes are shared, alike wherever the trained ones are missing.
         """
-        held = self.validation if len(self.validation.tokens) else self.test
-        return self if held is None else dataclasses.replace(self, train=held, folder=None)
+        held = self.validation
+        if not len(held.tokens) and self.test is not None:
+            held = self.test
+        return dataclasses.replace(self, train=held, folder=None)
 
     def list_images(self, is_trained: bool) -> list[int]:
         if self.images is None:
@@ -224,10 +228,11 @@ def _build_texts(
     asking = choose_asking(config, select_inspected(config, tokenizer, dataset.train), tokenizer)
     whole = builder.packed and switches(data.reading_rules).packs_whole_chats
     whole = whole and not dataset.train.are_texts
-    train, validation = split_records(builder, dataset, is_by_text=not builder.packed or whole)
+    earlier = EarlierRuns.find(config)
+    train, validation = split_records(builder, dataset, earlier, not builder.packed or whole)
     leaked: list[LeftOut] = []
     if dataset.validation is None and validation and switches(data.rules).finds_leaked_chats:
-        train = RecordList(train)
+        train = RecordList(train)  # A stored run may hold out a chat without its family.
         leaked = leaks.remove_held_out(train, [RecordList(validation)], data.rules) or []
 
     # The training split goes last, since it may take minutes, and an error here would waste them.
@@ -259,8 +264,7 @@ def _build_texts(
     notes = [*asking.notes]
     if tokenizer.images is not None:
         notes += tokenizer.images.notes
-        if not data.is_whole:
-            notes += describe_trained_images(train, validation or ())
+        notes += describe_trained_images(() if data.is_whole else train, validation or ())
     notes += [*training.notes, *builder.list_notes(), *loss_notes(config, dataset)]
     notes += [*template_notes(config, dataset, tokenizer), *dataset.notes]
     dataset = add_faults(dataset, training.faults)
@@ -286,7 +290,7 @@ def _build_texts(
         records=_count_records(config, dataset, len(validation or ())),
         hashes=training.hashes,
         held_out="" if data.is_whole else held_out.serialize_records(validation or ()),
-        pinned=[*data.pinned],
+        pinned=pin_held_out(data, earlier, validation, dataset.test),
         # What the run tells the user.
         source=",".join(data.weights),
         notes=tuple(notes),
@@ -383,7 +387,8 @@ def _read_split_again(config: Config, data: Texts, split: str) -> Sequence[Recor
         return dataset.test or ()
     show_images(config, tokenizer, dataset.list_image_chats())
     builder = make_builder(config, tokenizer, dataset, data.context, None)
-    records = split_records(builder, dataset, is_by_text=not builder.packed or data.whole)[1] or ()
+    is_by_text = not builder.packed or data.whole
+    records = split_records(builder, dataset, EarlierRuns(), is_by_text)[1] or ()
     return records if isinstance(records, list) else keep_usable(config, tokenizer, records)
 
 
@@ -460,12 +465,14 @@ def read_records(
         one = dataclasses.replace(request, path=path)
         is_in_memory = data.mix or one.wanted.tagged or one.wanted.pairs or config.train.dpo
         dataset = one.read() if is_in_memory else large.load(one, cache_dir)
+        dataset = drop_trained(dataset, data, earlier)
         return dataset if screening is None else screen_dataset(config, screening, dataset)
 
+    earlier = EarlierRuns.find(config)
     try:
         if data.mix:
             splits = (KINDS[config.model.kind] == CAUSAL and data.pack) or splits_texts(config)
-            return mix_datasets(data, read_dataset, splits, count)
+            return mix_datasets(data, earlier, read_dataset, splits, count)
         dataset = read_dataset(request.path)
         if data.is_whole and dataset.validation is None:
             return dataclasses.replace(dataset, validation=dataset.train)

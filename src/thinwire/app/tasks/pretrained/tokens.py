@@ -434,9 +434,7 @@ class Tokenizer:
             changed = [{key: x for key, x in m.items() if key != "weight"} for m in changed]
             record = dataclasses.replace(record, content=[*changed])
         message = changed[field.place] = dict(changed[field.place])
-        if field.key == "content":
-            message["content"] = f"another {message['content']}"
-        elif field.key in REASONING and self._switches.aliases_reasoning:
+        if field.key in REASONING and self._switches.aliases_reasoning:
             # The data may have the same thought under several names.
             changed[field.place] = {key: x for key, x in message.items() if key not in REASONING}
         else:
@@ -583,7 +581,9 @@ class Tokenizer:
             arguments = record.content[0].get(TEMPLATE_ARGUMENTS) or {}
             chat_template.check_argument_names(arguments, record.where)
             tools = bool(record.content[0].get("tools"))
-            return self.get_template(arguments, tools).render(record.content)
+            template = self.get_template(arguments, tools)
+            template.check_inputs(record.content)
+            return template.render(record.content)
 
     def _append_eos(self, ids: list[int]) -> list[int]:
         """Return ``ids`` with the EOS token at the end."""
@@ -666,6 +666,7 @@ class Tokenizer:
         """Return the tokens of a conversation and their loss mask."""
         with self._naming_errors(record):
             template, messages = self._prepare_chat(record, record.content)
+            template.check_inputs(messages)
             if loss == ASSISTANT and not self._is_legacy:
                 return template.tokenize_with_mask(messages)
             if loss == ASSISTANT:

@@ -10,11 +10,12 @@ from pathlib import Path
 import numpy as np
 
 from thinwire.app.config.config import CAUSAL, KINDS
-from thinwire.app.data.record import Record, RecordList
+from thinwire.app.data.record import Record
 from thinwire.app.data.records import Records
 from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords, hash_records
 from thinwire.app.data.unusable import Faults, Tried
+from thinwire.app.tasks.pretrained.earlier_runs import hash_trained
 from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit, make_stored_split
 from thinwire.app.tasks.pretrained.large_split import tokenize_stored
 from thinwire.app.tasks.pretrained.mix import Mix
@@ -33,7 +34,7 @@ class Training:
     """A training split, and what has been found while it was made.
 
     Attributes:
-        hashes: The result of ``hash_records`` for the records that it has.
+        hashes: The result of ``hash_trained`` for the records that it has.
         faults: The unusable records of large data, which no screening has found before.
         digest: For large data, the bytes that stand for the split in the digest of the run's data.
         largest_token: For large data, the highest id.
@@ -71,7 +72,7 @@ def build_training_split(
         split = builder.build_split(records)
         targets = count_targets_by_file(split)
     notes = _describe_shares(builder, targets, "tokens")
-    return Training(split, notes, np.unique(hash_records(RecordList(records))), faults)
+    return Training(split, notes, hash_trained(records), faults)
 
 
 def _build_large(
@@ -98,7 +99,7 @@ def _build_large(
     if split is None:
         return None
     notes = [*_describe_shares(builder, count_by_file(records, records.sizes), "text"), split.note]
-    return Training(split, notes, digest=records.sha256.encode())
+    return Training(split, notes, hash_records(records), digest=records.sha256.encode())
 
 
 def _build_mix(

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 from thinwire.app.config.config import CAUSAL, KINDS, TEXTS, Config, ConfigError, ResolvedConfig
 from thinwire.app.data.stored import hash_records
-from thinwire.app.runs import held_out, kept_data, kept_samples
+from thinwire.app.runs import held_out, kept_data, kept_samples, split_hashes
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.registry import task_of
@@ -30,8 +30,10 @@ def load_run_data(config: C, folder: Path | None, scratch: Path | None) -> tuple
     The settings gain the ``data.pinned`` and ``data.earlier_digests`` that go with the data.
     """
     task = task_of(config)
-    data = task.load_data(config, scratch)
     digests = set() if folder is None else run_data.read_digests(config, folder)
+    if folder is not None and digests:
+        config = _recall_split(config, folder)
+    data = task.load_data(config, scratch)
     if folder is None or digests <= {data.sha256}:
         return replace_data(config, pinned=data.pinned), data
     if config.data.own:  # The checkpoints have the digest of all machines' data.
@@ -68,8 +70,11 @@ def load_scored_data(config: C, folder: Path, scratch: Path | None) -> tuple[C, 
             to_stderr(f"thinwire: note: {error}; the data are read again")
     if data is None:
         config, data = load_run_data(config, folder if is_own else None, scratch)
-    elif data.sha256 not in run_data.read_digests(config, folder):  # It has begun to migrate.
-        config = replace_data(config, earlier_digests=sorted(run_data.read_digests(config, folder)))
+    else:
+        config = _recall_split(config, folder)
+        digests = run_data.read_digests(config, folder)
+        if data.sha256 not in digests:  # It has begun to migrate.
+            config = replace_data(config, earlier_digests=sorted(digests))
     if isinstance(data, Texts) and KINDS[config.model.kind] == CAUSAL:
         data = data.drop_training()
     return config, data
@@ -81,6 +86,15 @@ def replace_data(config: C, **changes: Any) -> C:
     if isinstance(config, ResolvedConfig):
         return cast(C, ResolvedConfig.freeze(config, data=data))
     return dataclasses.replace(config, data=data)
+
+
+def _recall_split(config: C, folder: Path) -> C:
+    """Return settings that split the data as the run did, whatever became of earlier runs."""
+    pinned = config.data.pinned
+    # Damaged samples are made again, and ``_read_pinned`` then finds the held-out records.
+    with contextlib.suppress(ConfigError):
+        pinned = pinned or split_hashes.read_split(folder).pinned
+    return replace_data(config, pinned=pinned, is_split=True)
 
 
 def _read_pinned(folder: Path, data: Data) -> list[int]:

@@ -9,7 +9,7 @@ from pathlib import Path
 from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError, DataConfig
 from thinwire.app.data import files
 from thinwire.app.data.images import chat_files
-from thinwire.app.runs import held_out, kept_data, kept_samples, run_folder
+from thinwire.app.runs import held_out, kept_data, kept_samples, run_folder, split_hashes
 from thinwire.app.runs.checkpoint.latest import scan_shards
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -72,12 +72,15 @@ def use_stored_samples(config: Config, scratch: Path, folder: Path) -> bool:
 
 
 def store_samples(config: Config, data: Data, folder: Path) -> None:
-    """Give a causal language model's run its samples, unless its checkpoints will refuse them."""
-    if KINDS[config.model.kind] != CAUSAL or data.folder is None:
-        return
+    """Give a run its samples or only their hashes, unless its checkpoints will refuse them."""
     # A machine that has joined keeps no data.
-    if not RunInfo.read(folder).folder_id and _fits_checkpoints(config, data, folder):
+    if RunInfo.read(folder).folder_id or not _fits_checkpoints(config, data, folder):
+        return
+    if KINDS[config.model.kind] == CAUSAL and data.folder is not None:
         kept_samples.store_samples(data.folder, folder)
+    elif data.hashes is not None:
+        split = split_hashes.SplitHashes(data.hashes, data.pinned, data.held_out)
+        split_hashes.store_split(split, folder)
 
 
 def record_data(config: Config, data: Data, folder: Path) -> None:

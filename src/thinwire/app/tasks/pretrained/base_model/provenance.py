@@ -140,11 +140,17 @@ def check_adapter(adapter: str, source: str) -> None:
 
 
 def make_card_metadata(
-    run: str, step: int, base: Mapping[str, Any], merged_into: str | None = None
+    run: str,
+    step: int,
+    base: Mapping[str, Any],
+    merged_into: str | None = None,
+    held_in: str | None = None,
 ) -> dict[str, Any]:
     """Return the entries that the model card of an export records.
 
-    ``merged_into`` is the type of a quantized base, if the export has that instead of the original.
+    The type of a quantized base is ``merged_into`` if the export has that instead of the original,
+    and ``held_in`` if the export is an adapter for it.
     """
-    values = run, step, base.get("commit"), base.get("digest"), base.get("file"), merged_into
+    identity = base.get("commit"), base.get("digest"), base.get("file")
+    values = run, step, *identity, merged_into, held_in
     return {f"thinwire_{name}": value for name, value in zip(RECORDED, values, strict=True)}

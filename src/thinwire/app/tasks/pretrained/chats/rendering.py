@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from thinwire.app.data.conversations import SYSTEM, Message
+from thinwire.app.data.conversations import ASSISTANT, SYSTEM, Message
 from thinwire.app.data.message_parts import REASONING
 from thinwire.app.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.app.tasks.pretrained.chats.image_tokens import ImageWriter, has_images
@@ -31,6 +31,8 @@ from thinwire.app.tasks.pretrained.chats.probes import (
 from thinwire.utils.console.words import one_line
 
 _CLOCK = re.compile(r"""strftime_now\(\s*(["'])([^"']*)\1\s*\)""")
+_MARK = "probe7x7r{}r"
+_MAX_FORMS = 4096  # of chats, which are remembered as being written whole
 
 
 class TemplateError(ValueError):
@@ -61,6 +63,7 @@ class ChatRenderer:
         self._images = images
         self._controls = controls
         self._last_prompt: tuple[list[Message] | None, str] = None, ""
+        self._whole_forms: set[tuple[Any, ...]] = set()
 
     def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
         """Render a chat as text. With ``prompt``, append the generation prompt."""
@@ -91,6 +94,27 @@ class ChatRenderer:
                         "choose a model that uses tools"
                     )
         return text
+
+    def check_inputs(self, messages: Sequence[Message], prompt: bool) -> None:
+        """Raise TemplateError if the template drops a message on which an answer may depend."""
+        # What a template writes depends on the form of a chat, not on its words.
+        form = prompt, *((m["role"], bool(m["content"].strip()), *m) for m in messages)
+        if form in self._whole_forms:
+            return
+        inputs = {
+            place: m | {"content": m["content"] + _MARK.format(place)}
+            for place, m in enumerate(messages)
+            if m["role"] != ASSISTANT and m["content"].strip()
+        }
+        text = self.render([inputs.get(place, m) for place, m in enumerate(messages)], prompt)
+        for place, message in inputs.items():
+            if _MARK.format(place) not in text:
+                raise TemplateError(
+                    f"it has a {message['role']} message, which the model's chat template leaves "
+                    "out; move its text into the user's message, or give --data.chat-template"
+                )
+        if len(self._whole_forms) < _MAX_FORMS:
+            self._whole_forms.add(form)
 
     def apply_template(self, messages: Sequence[Message], **options: Any) -> Any:
         """Convert the messages, and call ``apply_chat_template`` of transformers with them."""

@@ -137,6 +137,10 @@ class ChatTemplate:
         """Render a chat, and raise TemplateError if the template silently drops a tool call."""
         return self._renderer.render_checked(messages)
 
+    def check_inputs(self, messages: Sequence[Message], prompt: bool = False) -> None:
+        """Raise TemplateError if the template drops a message on which an answer may depend."""
+        self._renderer.check_inputs(messages, prompt)
+
     def tokenize(self, messages: Sequence[Message]) -> list[int]:
         """Return the tokens of a chat of which all count.
 

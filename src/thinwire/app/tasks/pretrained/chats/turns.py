@@ -77,7 +77,10 @@ def _write_turns(
             before -= len(left_out)
             earlier = template.render(chat[:before], prompt=True) + answer
         prompt = _render_prompt(template, chat, at)
-        answer = template.write_answer(chat, prompt) if at < len(chat) else ""
+        answer = ""
+        if at < len(chat):
+            template.check_inputs(chat[:at], prompt=True)
+            answer = template.write_answer(chat, prompt)
 
         same = common_prefix_length(earlier, prompt)
         end: int | None = same
