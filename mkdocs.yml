@@ -82,6 +82,7 @@ nav:
       - reference/json.md
       - reference/combinations.md
       - repository/SECURITY.md
+      - repository/CHANGELOG.md
   - For developers:
       - repository/CONTRIBUTING.md
       - developers/source.md
