@@ -25,4 +25,7 @@ def is_refused() -> bool:
 
 def format_refusal(code: str) -> str:
     """Return the reason for not taking part in a run that has this ``code``."""
-    return f"the run has code ({code}), which join refuses without --allow-code"
+    return (
+        f"the run has code ({code}), which join refuses without --allow-code; add that option to "
+        "the join command there, if the code is trusted"
+    )

@@ -159,6 +159,12 @@ def test_rows_may_have_different_shapes(first, tmp_path):
     assert (contents(found.train), found.unused) == ([said("a", "b"), said("Ask", "Say")], ())
 
 
+def test_an_answer_beside_a_chat_is_read_among_rows_with_another_column_of_answers(tmp_path):
+    rows = [{"messages": said("a"), "response": "b"}, {"instruction": "c", "output": "d"}]
+    found = records.load(write(tmp_path / "a.jsonl", rows), CHATS)
+    assert contents(found.train) == [said("a", "b"), said("c", "d")]
+
+
 @pytest.mark.parametrize("name", ["a.csv", "a.json", "a.jsonl"])
 def test_messages_in_rows_are_gathered_in_the_order_of_their_turns(name, tmp_path):
     chats = [said("a", "b"), said("c", "d")]

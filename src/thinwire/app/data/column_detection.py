@@ -274,7 +274,13 @@ class _Finder:
         if self.wanted.images:
             found = dataclasses.replace(found, images=self._find_images(found))
         self._check_media(found)
-        answers = [name for name, called in others.items() if called in column_names.ANSWERS]
+        # Rows of another shape may have answers of their own, in another column.
+        chats = [row for row in self.rows if row.get(found.text[0])]
+        answers = [
+            name
+            for name, called in others.items()
+            if called in column_names.ANSWERS and any(row.get(name) for row in chats)
+        ]
         if found.kind == "messages" and len(answers) == 1:
             found = dataclasses.replace(found, answer=answers[0])
         good = [

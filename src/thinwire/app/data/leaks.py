@@ -12,14 +12,13 @@ import numpy as np
 import xxhash
 
 from thinwire.app.data.conversations import ASSISTANT, TEMPLATE_ARGUMENTS, Message
-from thinwire.app.data.message_parts import REASONING
 from thinwire.app.data.record import Record, RecordList
 from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.splits import find_split
 from thinwire.app.data.stored import StoredRecords, hash_records
 from thinwire.app.data.table import LeftOut
 
-_READ_FIELDS = ("role", "content", "name", "tools", TEMPLATE_ARGUMENTS)
+_READ_FIELDS = ("role", "name", "tools", TEMPLATE_ARGUMENTS)
 #: A turn that a fifth of the chats share, within these bounds, is an opening, such as a greeting or
 #: a few-shot example. New chats will have it too, so it is no leak.
 _FEWEST_BRANCHES = 3
@@ -40,8 +39,11 @@ class Families(NamedTuple):
     are_openings: np.ndarray
 
 
-def find_families(*parts: Sequence[Record]) -> Families:
-    """Return the families among the records of all ``parts``, which are numbered together."""
+def find_families(*parts: Sequence[Record], most: int = _MOST_BRANCHES) -> Families:
+    """Return the families among the records of all ``parts``, which are numbered together.
+
+    A family has up to ``most`` different conversations.
+    """
     # Only chats with the same first answer can be related, and most have one of their own.
     firsts = np.fromiter(map(_hash_first_answer, itertools.chain(*parts)), np.int64)
     _, places, counts = np.unique(firsts, return_inverse=True, return_counts=True)
@@ -58,7 +60,7 @@ def find_families(*parts: Sequence[Record]) -> Families:
     whole = {chat[-1]: chat for chat in turns.values() if chat[-1] not in continued}
     branches = collections.Counter(turn for chat in whole.values() for turn in chat)
     total = len(firsts) - len(turns) + len(whole)
-    limit = min(max(total // 5, _FEWEST_BRANCHES), _MOST_BRANCHES)
+    limit = min(max(total // 5, _FEWEST_BRANCHES), most, max(1, total - 1))
 
     leaders = np.arange(len(firsts))
     openings = np.zeros(len(firsts), np.int32)
@@ -101,8 +103,7 @@ def remove_held_out(
     keys = hash_records(train)
     leaks = np.isin(keys, np.concatenate([hash_records(part) for part in held]))
     if switches(rules).finds_leaked_chats and not train.are_texts:
-        leaders = find_families(train, *held).leaders
-        leaks |= np.isin(leaders[: len(train)], leaders[len(train) :])
+        leaks |= _find_relatives(train, held)
     if not leaks.any():
         return []
     if leaks.all():
@@ -119,19 +120,39 @@ def remove_held_out(
     ]
 
 
+def _find_relatives(train: Sequence[Record], held: Sequence[Sequence[Record]]) -> np.ndarray:
+    """Return whether each training chat is in the family of a held-out one."""
+    count = len(train)
+    # These families are lost for training, so those that a rare greeting would make stay.
+    small = find_families(train, *held, most=_FEWEST_BRANCHES)
+    are_related = np.isin(small.leaders[:count], small.leaders[count:])
+    are_beginnings = small.are_openings[count:]  # Several chats continue these.
+    if are_beginnings.any():
+        leaders = find_families(train, *held).leaders
+        are_related |= np.isin(leaders[:count], leaders[count:][are_beginnings])
+    return are_related
+
+
 def _hash_first_answer(record: Record) -> int:
     """Return a quick hash of the texts up to a chat's first answer, or 0 if there is none."""
     if not isinstance(record.content, str):
         for place, message in enumerate(record.content):
             if message["role"] == ASSISTANT:
-                return hash(tuple(x["content"] for x in record.content[: place + 1]))
+                return hash(tuple(map(_get_bare_text, record.content[: place + 1])))
     return 0
 
 
+def _get_bare_text(message: Message) -> str:
+    """Return a message's text as a later row of a log has it: trimmed, and without its thought."""
+    text: str = message["content"]
+    if message["role"] == ASSISTANT:
+        text = text.rpartition("</think>")[2]
+    return text.strip()
+
+
 def _write_without_ids(message: Message) -> str:
-    """Return all that a model reads of a message, apart from its id and those of its calls."""
+    """Return what a model reads of a message, apart from its thought, its id and its calls' ids."""
     fields = [message.get(key) or None for key in _READ_FIELDS]
-    thought = next(filter(None, map(message.get, REASONING)), None)
     functions = [call.get("function", {}) for call in message.get("tool_calls") or ()]
     calls = [(function.get("name"), function.get("arguments")) for function in functions]
-    return json.dumps([fields, thought, calls], sort_keys=True, default=str)
+    return json.dumps([fields, _get_bare_text(message), calls], sort_keys=True, default=str)

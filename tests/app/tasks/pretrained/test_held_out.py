@@ -64,6 +64,23 @@ def test_the_beginnings_of_a_given_validation_chat_are_left_out(model, tmp_path)
     assert trained == {"m10", "m11", "m20", "m21", "m30", "m31"}
 
 
+def test_a_log_is_recognized_although_its_history_has_lost_its_thoughts(model, tmp_path):
+    rows = [talk(number, turns) for number in range(40) for turns in (1, 2)]
+    for row in rows:
+        row[-1]["content"] = f"<think> ? </think> {row[-1]['content']} "
+    trained, held = split_marks(model, tmp_path / "log.jsonl", rows)
+    assert held
+    assert not trained & held
+
+
+def test_a_given_validation_chat_leaves_the_others_with_its_greeting(model, tmp_path):
+    rows = [chat("?", f"m{2990 + number % 10}") + talk(number, 1) for number in range(60)]
+    write_rows(tmp_path / "held.jsonl", [{"messages": rows.pop()}])
+    given = f"--data.validation={tmp_path / 'held.jsonl'}"
+    trained, _ = split_marks(model, tmp_path / "log.jsonl", rows, given)
+    assert len(trained) == 10 + 59
+
+
 def test_a_log_of_one_conversation_is_refused(model, tmp_path):
     with pytest.raises(ConfigError, match="one text only, in 5 rows"):
         split_marks(model, tmp_path / "log.jsonl", [talk(0, turns) for turns in range(1, 6)])
@@ -103,9 +120,11 @@ def test_dpo_validates_on_what_the_run_on_chats_has_held_out(home):
     assert read_held_out(home / "two") == read_held_out(home / "one")
 
     # So does a third run, although it draws other chats, and asks for more.
-    finetune(home, "two", "chats.jsonl", "--data.seed=1", "--data.validation=0.6", "--out=three")
+    more = ["--data.seed=1", "--data.validation=0.9"]
+    done = finetune(home, "two", "chats.jsonl", *more, "--out=three")
     assert read_held_out(home / "three") == read_held_out(home / "one")
     assert not summary_of(home / "three")["config"]["train"]["load_best_model_at_end"]
+    assert "less is held out than usual" in done.stdout
 
 
 @pytest.mark.long

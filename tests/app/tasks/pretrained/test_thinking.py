@@ -32,7 +32,7 @@ from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.app.tasks.pretrained.chats.checks import (
     Asking,
     choose_asking,
-    list_dropped_calls,
+    list_dropped_texts,
     list_dropped_thoughts,
 )
 from thinwire.app.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
@@ -244,10 +244,10 @@ def test_bad_arguments_are_refused(value: str) -> None:
     ("name", "expected"),
     [
         ("qwen3_8", {}),
-        ("gptoss", {"tool calls after the first of a message": 4, "texts beside tool calls": 2}),
+        ("gptoss", {"texts beside tool calls": 2}),
     ],
 )
-def test_calls_and_texts_that_a_template_leaves_out_are_counted(
+def test_texts_beside_calls_that_a_template_leaves_out_are_counted(
     source: str, name: str, expected: dict[str, int]
 ) -> None:
     chat = [
@@ -257,8 +257,19 @@ def test_calls_and_texts_that_a_template_leaves_out_are_counted(
         {"role": "assistant", "content": "A1"},
     ]
     ours = Tokenizer(source, str(TEMPLATES / f"{name}.jinja"))
-    dropped = list_dropped_calls(records_of(KINDS["plain"], chat, chat), ours)
+    dropped = list_dropped_texts(records_of(KINDS["plain"], chat, chat), ours)
     assert {item.what: item.count for item in dropped} == expected
+
+
+def test_a_second_call_of_one_tool_that_a_template_leaves_out_is_refused(source: str) -> None:
+    chat = [
+        {"role": "user", "content": "Q1", "tools": TOOLS},
+        {"role": "assistant", "content": "", "tool_calls": [CALL] * 2},
+    ]
+    Tokenizer(source, str(TEMPLATES / "qwen3_8.jinja")).encode_for_lm(records_of(chat), "assistant")
+    ours = Tokenizer(source, str(TEMPLATES / "gptoss.jinja"))
+    with pytest.raises(ConfigError, match="which the model's chat template leaves out"):
+        ours.encode_for_lm(records_of(chat), "assistant")
 
 
 @pytest.mark.parametrize(("name", "counts"), [("qwen3_8", []), ("gptoss", [1])])

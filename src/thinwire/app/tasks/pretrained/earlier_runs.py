@@ -23,6 +23,7 @@ from thinwire.app.data.conversations import (
     Message,
 )
 from thinwire.app.data.record import Record, RecordList
+from thinwire.app.data.records import Records
 from thinwire.app.data.rows import add_system
 from thinwire.app.data.stored import hash_records
 from thinwire.app.runs import held_out, run_exports
@@ -112,6 +113,16 @@ class EarlierRuns:
             has_kept_ends = data.validation_path is None and data.held_out >= fraction
             if not has_kept_ends and find_trained(documents, run).any():
                 raise EarlierRuns([run]).refuse_validation(f"the ends of {documents[0].path}")
+
+    def describe_shortfall(
+        self, dataset: Records, held: Sequence[Record], fraction: float
+    ) -> list[str]:
+        """Return a note if far less than the ``fraction`` of the records is ``held`` out."""
+        wanted = fraction * len(dataset.train) if dataset.validation is None else 0
+        if not self.folders or not 0 < len(held) < wanted / 2:
+            return []
+        runs = listed([str(run) for run in self.folders])
+        return [f"less is held out than usual, since most of the data were trained on in {runs}"]
 
     def refuse_validation(self, subject: str) -> ConfigError:
         """Return the error for data of which nothing is left to validate on."""

@@ -395,9 +395,10 @@ def _strip_padding(tokens: Tokens, pad: int) -> Tokens:
 def check_truncated_share(config: Config, count: int, total: int, context: int) -> None:
     """Raise ConfigError if a default cuts too many samples, whose answers then never end."""
     is_chosen = config.model.context or config.data.long_texts or config.data.is_whole
+    files = ",".join(config.data.weights)
     if count > _MAX_TRUNCATED * total and not is_chosen:
         raise ConfigError(
-            f"{count / total:.0%} of the samples of {config.data.path} have more than the context "
+            f"{count / total:.0%} of the samples of {files} have more than the context "
             f"of {context:,} tokens, and would lose the ends of their answers; give a larger "
             "--model.context if the model takes it, or --data.long-texts drop or truncate"
         )

@@ -29,7 +29,7 @@ from thinwire.app.tasks.batches import spaced_indices
 from thinwire.app.tasks.image_set import ImageSet
 from thinwire.app.tasks.pretrained.chats.checks import (
     choose_asking,
-    list_dropped_calls,
+    list_dropped_texts,
     list_dropped_thoughts,
     list_unreasoned,
 )
@@ -261,7 +261,7 @@ def _build_texts(
     examples = pick_examples(
         config, tokenizer, train, validation, val_split, asking.arguments or {}
     )
-    notes = [*asking.notes]
+    notes = [*asking.notes, *earlier.describe_shortfall(dataset, validation or (), data.held_out)]
     if tokenizer.images is not None:
         notes += tokenizer.images.notes
         notes += describe_trained_images(() if data.is_whole else train, validation or ())
@@ -514,12 +514,12 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
         return tokenizer.explain_unused(field, loss)
 
     left_out = dataset.account(explain_unused)
-    calls = list_dropped_calls(inspected, tokenizer)
+    texts = list_dropped_texts(inspected, tokenizer)
     if KINDS[config.model.kind] != CAUSAL:
-        return (*left_out, *calls)
+        return (*left_out, *texts)
     if tokenizer.writes_turns:
-        return (*left_out, *calls, *list_unreasoned(inspected, tokenizer))
-    return (*left_out, *calls, *list_dropped_thoughts(inspected, tokenizer, loss))
+        return (*left_out, *texts, *list_unreasoned(inspected, tokenizer))
+    return (*left_out, *texts, *list_dropped_thoughts(inspected, tokenizer, loss))
 
 
 def _missing_assistant_hint(config: Config, records: Sequence[Record]) -> str:

@@ -154,8 +154,8 @@ def _avoid_trained(
 ) -> set[bytes]:
     """Return up to as many groups as were ``drawn``, on which no ``earlier`` run has trained.
 
-    Those that the earlier runs have held out replace the trained ones. Other records do not, since
-    a few that were added to a file are meant to be learned.
+    Those that the earlier runs have held out come first, since not even their prompts were trained.
+    Records that were not drawn come last: a few that were added to a file are meant to be learned.
     """
 
     def list_untrained(some: set[bytes]) -> list[bytes]:
@@ -164,7 +164,7 @@ def _avoid_trained(
         return sorted(some.difference(groups[k] for k in itertools.compress(members, are_trained)))
 
     held_before = choices.intersection(itertools.compress(groups, earlier.find_held_out(records)))
-    held = list_untrained(drawn) + list_untrained(held_before - drawn)
+    held = list_untrained(held_before) + list_untrained(drawn - held_before)
     held = held[: len(drawn)] or list_untrained(choices)[:1]
     if not held:
         raise earlier.refuse_validation(f"a part of {records[0].path}")

@@ -8,11 +8,11 @@ from __future__ import annotations
 import collections
 import dataclasses
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.app.data.conversations import ASSISTANT, USER, Message, is_learned
+from thinwire.app.data.conversations import ASSISTANT, USER, is_learned
 from thinwire.app.data.message_parts import REASONING
 from thinwire.app.data.record import Record
 from thinwire.app.data.rows import Field
@@ -248,13 +248,13 @@ def _describe_sample(records: Sequence[Record]) -> str:
     return "" if isinstance(records, list) else f" in a sample of {len(records)} chats"
 
 
-def list_dropped_calls(records: Sequence[Record], tokenizer: Tokenizer) -> list[LeftOut]:
-    """Return the calls of tools, and the texts beside them, that the chat template leaves out."""
+def list_dropped_texts(records: Sequence[Record], tokenizer: Tokenizer) -> list[LeftOut]:
+    """Return the texts beside calls of tools, if the chat template leaves them out."""
     if not tokenizer.hf.chat_template:
         return []
-    dropped_by_shape: dict[tuple[Any, ...], list[str]] = {}
-    counts = collections.Counter[str]()
-    first_places: dict[str, str] = {}
+    dropped_by_shape: dict[tuple[Any, ...], int] = {}
+    count = 0
+    first_place = ""
     for record in records:
         messages = record.content
         if isinstance(messages, str) or not any(m.get("tool_calls") for m in messages):
@@ -264,43 +264,23 @@ def list_dropped_calls(records: Sequence[Record], tokenizer: Tokenizer) -> list[
             (m["role"], bool(m["content"]), len(m.get("tool_calls", ())), *m) for m in messages
         )
         if shape not in dropped_by_shape:
-            dropped_by_shape[shape] = [*_find_dropped(record, messages, tokenizer)]
-        for what in dropped_by_shape[shape]:
-            counts[what] += 1
-            first_places.setdefault(what, record.where)
-    among = _describe_sample(records)
-    return [
-        LeftOut(
-            what + among, f"the chat template does not write that, as in {first_places[what]}", n
-        )
-        for what, n in counts.items()
-    ]
+            dropped_by_shape[shape] = _count_dropped(record, tokenizer)
+        if dropped_by_shape[shape]:
+            count += dropped_by_shape[shape]
+            first_place = first_place or record.where
+    what = f"texts beside tool calls{_describe_sample(records)}"
+    why = f"the chat template does not write that, as in {first_place}"
+    return [LeftOut(what, why, count)] if count else []
 
 
-def _find_dropped(
-    record: Record, messages: Sequence[Message], tokenizer: Tokenizer
-) -> Iterator[str]:
-    """Write a chat with a mark in each call and each text beside one, and name the missing."""
-    kinds: list[str] = []
-
-    def add_mark(text: str, kind: str) -> str:
-        kinds.append(kind)
-        return text + _MARK.format(len(kinds) - 1)
-
-    marked = []
-    for message in messages:
-        changes: Message = {}
-        if message["role"] == ASSISTANT and message.get("tool_calls"):
-            changes["tool_calls"] = []
-            for place, call in enumerate(message["tool_calls"]):
-                kind = "tool calls after the first of a message" if place else "tool calls"
-                function = call["function"] | {"name": add_mark(call["function"]["name"], kind)}
-                changes["tool_calls"].append(call | {"function": function})
-            if message["content"].strip():
-                changes["content"] = add_mark(message["content"], "texts beside tool calls")
-        marked.append(message | changes)
+def _count_dropped(record: Record, tokenizer: Tokenizer) -> int:
+    """Write a chat with a mark in each text beside a call, and count the missing marks."""
+    messages = [*record.content]
+    places = [at for at, m in enumerate(messages) if m.get("tool_calls") and m["content"].strip()]
+    for at in places:
+        messages[at] = messages[at] | {"content": messages[at]["content"] + _MARK.format(at)}
     try:
-        text = tokenizer.render_chat(record, marked)
+        text = tokenizer.render_chat(record, messages)
     except ConfigError:  # Tokenizing the chat reports that.
-        return
-    yield from (kind for number, kind in enumerate(kinds) if _MARK.format(number) not in text)
+        return 0
+    return sum(_MARK.format(at) not in text for at in places)

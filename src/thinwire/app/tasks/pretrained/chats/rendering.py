@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from thinwire.app.data.conversations import ASSISTANT, SYSTEM, Message
+from thinwire.app.data.conversations import ASSISTANT, SYSTEM, USER, Message
 from thinwire.app.data.message_parts import REASONING
 from thinwire.app.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.app.tasks.pretrained.chats.image_tokens import ImageWriter, has_images
@@ -82,17 +82,19 @@ class ChatRenderer:
     def render_checked(self, messages: Sequence[Message]) -> str:
         """Render a chat, and raise TemplateError if the template silently drops a tool call."""
         text = self.render(messages)
-        searched = text
+        probe = messages
+        if any(len(message.get("tool_calls", ())) > 1 for message in messages):
+            probe = [*map(_number_calls, probe)]  # They may all call one tool.
         if any("tool_calls" in message for message in messages) and self._takes_tools_as_text:
             # The list of tools has their names even if no call is written.
-            searched = self.render([*map(_remove_system_tools, messages)])
-        for message in messages:
-            for call in message.get("tool_calls", ()):
-                if (name := call["function"]["name"]) not in searched:
-                    raise TemplateError(
-                        f"it calls the tool {name}, which the model's chat template leaves out; "
-                        "choose a model that uses tools"
-                    )
+            probe = [*map(_remove_system_tools, probe)]
+        searched = text if probe is messages else self.render(probe)
+        for name, probed_name in zip(_list_called(messages), _list_called(probe), strict=True):
+            if probed_name not in searched:
+                raise TemplateError(
+                    f"it calls the tool {name}, which the model's chat template leaves out; "
+                    "choose a model that uses tools, or that takes several calls in a message"
+                )
         return text
 
     def check_inputs(self, messages: Sequence[Message], prompt: bool) -> None:
@@ -101,10 +103,12 @@ class ChatRenderer:
         form = prompt, *((m["role"], bool(m["content"].strip()), *m) for m in messages)
         if form in self._whole_forms:
             return
+        # Mistral's templates omit the system message behind a tool's result, as they do in use.
+        skipped = (ASSISTANT, SYSTEM) if prompt and messages[-1]["role"] != USER else (ASSISTANT,)
         inputs = {
             place: m | {"content": m["content"] + _MARK.format(place)}
             for place, m in enumerate(messages)
-            if m["role"] != ASSISTANT and m["content"].strip()
+            if m["role"] not in skipped and m["content"].strip()
         }
         text = self.render([inputs.get(place, m) for place, m in enumerate(messages)], prompt)
         for place, message in inputs.items():
@@ -189,6 +193,19 @@ def _pin_template_date(template: str, day: datetime.date | None) -> str:
     if day is None:
         return template
     return _CLOCK.sub(lambda call: f"({json.dumps(day.strftime(call[2]))})", template)
+
+
+def _list_called(messages: Sequence[Message]) -> list[str]:
+    return [call["function"]["name"] for m in messages for call in m.get("tool_calls", ())]
+
+
+def _number_calls(message: Message) -> Message:
+    """Return a message in which each call names a tool of its own."""
+    calls = []
+    for number, call in enumerate(message.get("tool_calls", ())):
+        name = call["function"]["name"] + _MARK.format(number)
+        calls.append(call | {"function": call["function"] | {"name": name}})
+    return message | {"tool_calls": calls} if calls else message
 
 
 def _content_to_parts(message: Message) -> Message:
