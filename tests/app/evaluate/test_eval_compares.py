@@ -171,7 +171,7 @@ def test_the_base_of_full_fine_tuning_in_two_processes(folder):
 
 
 @pytest.mark.long
-def test_a_continued_adapter_is_no_part_of_the_base_and_a_merge_after_nf4_is_noted(folder, run):
+def test_a_continued_adapter_is_no_part_of_the_base_and_only_the_rounding_is_noted(folder, run):
     further = finetune(folder, "further", "--lora.adapter", str(run / "adapter"))
     chats = write_chats(folder / "six.jsonl", 6, 5)
     document, _ = evaluate(further, str(folder / "six.jsonl"), "--base")
@@ -180,5 +180,5 @@ def test_a_continued_adapter_is_no_part_of_the_base_and_a_merge_after_nf4_is_not
     assert "validated" not in done("export", "further", cwd=folder).stderr
     finetune(folder, "nf4", "--model.dtype", "nf4")
     note = done("export", "nf4", "--dtype", "bf16", cwd=folder).stderr
-    assert "base in nf4" in note
+    assert "nf4" not in note
     assert "rounded to bf16 (stochastically where" in note

@@ -15,6 +15,13 @@ from thinwire.app.runs.stored_scores import read_scores
 EVAL = ["eval", "run", "other.jsonl", "--base", "--json"]
 
 
+def join_later(guest, starter):
+    """Type the second line that ``starter`` shows: the guests of a run get no other data."""
+    lines = starter.shows(r"thinwire (join .*)\n[\s\S]*?thinwire (join .*)\n")
+    assert lines[1] != lines[2]
+    return guest.typed(*lines[2].split())
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("is_tied", [False, True])
 def test_two_homes_score_another_file_with_the_stages_that_they_have(tmp_path, is_tied):
@@ -35,7 +42,7 @@ def test_two_homes_score_another_file_with_the_stages_that_they_have(tmp_path, i
         net.completes(one.typed(*words, THINWIRE_RELAY_TOKEN=TOKEN), other.joins(one))
         tensors = {*other.folder.glob("thinwire-received/*/*/*.safetensors")}
         first = one.typed(*scoring, "--nodes=2")
-        net.completes(first, other.joins(one))
+        net.completes(first, join_later(other, one))
         together = json.loads(first.out.read_text())
     assert tensors
     assert {*other.folder.glob("thinwire-received/*/*/*.safetensors")} == tensors
@@ -60,7 +67,7 @@ def test_one_join_scores_several_runs_whose_file_is_gone(tmp_path):
         net.completes(one.typed(*words, THINWIRE_RELAY_TOKEN=TOKEN), other.joins(one))
         (one.folder / "chats.jsonl").unlink()
         first = one.typed("eval", "alone", "run", "--prompts=2", "--nodes=2", "--json")
-        net.completes(first, other.joins(one))
+        net.completes(first, join_later(other, one))
         documents = json.loads(first.out.read_text())["runs"]
     assert not [*other.folder.rglob(HELD_OUT)]
     assert {document["run"] for document in documents} == {"alone", "run"}

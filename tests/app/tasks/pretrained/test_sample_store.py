@@ -280,4 +280,4 @@ def test_a_run_that_another_reader_began_migrates_unless_its_file_is_edited(mode
     assert "resume: the samples have changed" in shown.stdout + shown.stderr
     stored = sample_file.read_file(tmp_path / "run" / KEPT_SAMPLES / OWNED)
     assert [x["content"] for x in json.loads(stored.held_out)] == [x["content"] for x in held]
-    assert len(stored.hashes) == 40 - len(held)
+    assert len(stored.hashes) == 2 * (40 - len(held))  # of each chat, and of its one turn
