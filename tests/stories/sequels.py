@@ -200,7 +200,9 @@ def score_export(run):
     for model in ("run", "default"):
         document = run.terminal.type("eval", model, name, "--json").document
         losses.append(document["scores"][0]["loss"])
-    expect(abs(losses[0] - losses[1]) < 0.002, "the default export scores as its run", losses)
+    # With equal weights, arithmetic in bfloat16 chooses other experts than in float32.
+    tolerance = run.tolerance if run.is_half and run.inputs.has_experts else 0.002
+    expect(abs(losses[0] - losses[1]) < tolerance, "the default export scores as its run", losses)
 
 
 def export_gguf(run):

@@ -17,13 +17,14 @@ from tests.app.tasks.pretrained.finetuning import (
     summary_of,
     tuned,
 )
-from tests.models import saved
+from tests.models import saved, todays
 from thinwire.app.cli.arguments import merge_settings
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.runs import adapter_config, chat_setup
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.pretrained import continued_adapter
+from thinwire.app.tasks.pretrained.hf_tokenizer import load_hf_tokenizer
 
 #: The first step has all chats, so that its loss is that of the adapter as it was given.
 WHOLE = ["--train.batch=12", "--steps=2", "--train.lr=0.002"]
@@ -238,6 +239,16 @@ def test_another_end_token_is_refused_if_it_changes_the_chats(end, code, tmp_pat
     tokenizer.save_pretrained(folder)
     shown = finetune(tmp_path, "--steps=1", model=folder.name, code=code)
     assert ("writes '<done>' where that of its base writes '</s>'" in shown) == bool(code)
+
+
+def test_the_tokenizer_of_an_adapter_has_the_class_that_its_base_chooses(tmp_path):
+    base = tmp_path / "base"
+    todays.save("qwen3.5", base, num_hidden_layers=4)
+    for folder in (base, tmp_path / "adapter"):
+        todays.tokenizer_of("qwen3.5").save_pretrained(folder)
+    own = load_hf_tokenizer(str(tmp_path / "adapter"), str(base))
+    assert type(own) is type(transformers.AutoTokenizer.from_pretrained(base))
+    assert type(own) is not type(transformers.AutoTokenizer.from_pretrained(tmp_path / "adapter"))
 
 
 @pytest.mark.long

@@ -82,7 +82,7 @@ def _check_tokenizer(config: Config, source: str) -> None:
         return
     base = Tokenizer.from_config(config).hf
     try:
-        own = load_hf_tokenizer(source)
+        own = load_hf_tokenizer(source, config.model.files)
     except ConfigError:  # The adapter has only some files of a tokenizer.
         return
     own_ids = _encode_trial(own, base.chat_template)

@@ -15,8 +15,11 @@ from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import one_line
 
 
-def load_hf_tokenizer(source: str) -> Any:
-    """Load the tokenizer of the transformers library. Raises ConfigError."""
+def load_hf_tokenizer(source: str, model: str | None = None) -> Any:
+    """Load the tokenizer of the transformers library. Raises ConfigError.
+
+    If ``source`` is an adapter, ``model`` is its base, whose type may choose the tokenizer's class.
+    """
     import transformers
 
     origin = Files(source)
@@ -25,10 +28,10 @@ def load_hf_tokenizer(source: str) -> Any:
         place = _fetch_tokenizer_files(origin)
     try:
         options: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
-        base = name_base(source)
-        if base != source and not Path(base).is_absolute():
+        base = name_base(model or source)
+        if model or (base != source and not Path(base).is_absolute()):
             # transformers corrects some tokenizers by an id, which a run's copy of them has lost.
-            options["config"] = load_config(source)
+            options["config"] = load_config(model or source)
             options["config"].name_or_path = base.partition("@")[0]
         tokenizer = transformers.AutoTokenizer.from_pretrained(
             place, revision=origin.commit, **options
