@@ -196,8 +196,8 @@ FAULTS = (
     Fault(
         name="Other machines are sent the held-out records.",
         file="app/tasks/pretrained/sample_file.py",
-        old='dataclasses.replace(texts, held_out="", hashes=None)',
-        new="dataclasses.replace(texts, hashes=None)",
+        old='dataclasses.replace(texts.drop_remarks(), held_out="", hashes=None)',
+        new="dataclasses.replace(texts.drop_remarks(), hashes=None)",
         test="tests/app/tasks/pretrained/test_sample_store.py::"
         "test_a_command_tokenizes_once_and_keeps_private_parts_apart",
     ),

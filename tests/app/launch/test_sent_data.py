@@ -23,6 +23,7 @@ from thinwire.app.data.record import Record
 from thinwire.app.data.stored import Writer
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.tasks import sent_data
+from thinwire.app.tasks.gpt.task import GptTask
 from thinwire.app.tasks.gpt.text import Text
 from thinwire.app.tasks.vision.images import Images
 from thinwire.utils import array_file
@@ -229,7 +230,7 @@ def test_a_copy_of_stored_records_lacks_those_that_are_left_out(tmp_path):
 
 def test_remarks_on_the_files_are_not_sent(tmp_path):
     text = Text(b"one", b"two", "", "rows.csv", {SECRET: 1}, [SECRET])
-    sent_data.write_file(text, tmp_path / "sent")
+    GptTask().write_sent_file(text, tmp_path / "sent")
     assert SECRET.encode() not in (tmp_path / "sent").read_bytes()
     assert sent_data.read_file(tmp_path / "sent", Text).validation == b"two"
 

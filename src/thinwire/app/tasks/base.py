@@ -622,7 +622,7 @@ class Task(ABC):
         """Write the file that other machines get instead of the user's. Raises OSError."""
         from thinwire.app.tasks import sent_data
 
-        sent_data.write_file(data, path)
+        sent_data.write_file(data.drop_remarks(), path)
 
     def get_data_type(self) -> type[Data]:
         """Return the class of the data, which ``load_data`` builds from those that were sent."""

@@ -13,7 +13,7 @@ import typing
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -21,18 +21,18 @@ from torch import Tensor
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data.stream import TextStream
-from thinwire.app.tasks.base import D, Data
 from thinwire.utils import array_file, confinement
 from thinwire.utils.console.words import one_line
 from thinwire.utils.json_records import parse_value
 
+D = TypeVar("D")
 _VERSION = 1
 
 
-def write_file(data: Data, path: Path) -> None:
-    """Write data without their remarks on the files. Raises OSError."""
+def write_file(data: object, path: Path) -> None:
+    """Write the fields of a dataclass. Raises OSError."""
     arrays: dict[str, array_file.Array] = {}
-    document = _to_json(data.drop_remarks(), arrays)
+    document = _to_json(data, arrays)
     array_file.write_file(path, array_file.serialize(_VERSION, document, arrays))
 
 
