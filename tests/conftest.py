@@ -134,6 +134,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
             fcntl.flock(room, fcntl.LOCK_UN)  # also where a fork has it open
 
 
+def pytest_runtest_setup() -> None:
+    """Give a test the same random numbers, whichever tests have run before it in its process."""
+    import torch
+
+    torch.default_generator.manual_seed(0)
+
+
 @pytest.fixture(params=["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 def device(request: pytest.FixtureRequest) -> torch.device:
     """Each device that the code should work on."""
