@@ -32,7 +32,8 @@ def test_a_run_on_quantized_weights_resumes_to_the_bit_and_merges_as_peft(pool, 
     pool.run(run, [*words, "--train.frozen=1"], str(parted), False, Ending(stop_at=2), world_size=2)
     pool.run(run, [], str(parted), True, world_size=2)
     assert_equal_runs(whole, parted, "links", "exchanges")
-    assert [main(["export", str(whole), f"--to={form}"]) for form in ("hf", "adapter")] == [0, 0]
+    assert main(["export", str(whole), "--to=hf", "--merge-into=original"]) == 0
+    assert main(["export", str(whole), "--to=adapter"]) == 0
     base, ours = map(
         AutoModelForCausalLM.from_pretrained, (tmp_path / "model", whole / "export-hf")
     )
