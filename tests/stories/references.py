@@ -64,13 +64,13 @@ def _check_prompt(inputs, tokenizer, answer, ids, moves_tools):
         expect(False, "an answer follows the template's prompt", answer, *endings)
 
 
-def load_model(base, folder):
-    """Return an exported model, or the base with an exported adapter, in float32."""
+def load_model(base, folder, base_dtype=torch.float32):
+    """Return an exported model, or the base, rounded to a type, with an adapter; all in float32."""
     architecture = json.loads((base / "config.json").read_text())["architectures"][0]
     model_class = getattr(transformers, architecture)
     if not (folder / "adapter_config.json").exists():
         return model_class.from_pretrained(folder, dtype=torch.float32).eval()
-    model = model_class.from_pretrained(base, dtype=torch.float32)
+    model = model_class.from_pretrained(base, dtype=base_dtype).float()
     return peft.PeftModel.from_pretrained(model, folder).eval()
 
 

@@ -196,12 +196,18 @@ def score_export(run):
     """The export without options is the run's model, whatever type its base had."""
     name = run.inputs.files.write("scored", "chats", 12)
     run.export("--out=default")
-    losses = []
-    for model in ("run", "default"):
-        document = run.terminal.type("eval", model, name, "--json").document
-        losses.append(document["scores"][0]["loss"])
-    # With equal weights, arithmetic in bfloat16 chooses other experts than in float32.
-    tolerance = run.tolerance if run.is_half and run.inputs.has_experts else 0.002
+    outputs = [run.terminal.type("eval", model, name, "--json") for model in ("run", "default")]
+    scores = [output.document["scores"][0] for output in outputs]
+    losses = [score["loss"] for score in scores]
+    tolerance = 0.002
+    if run.is_half and run.inputs.has_experts:
+        # With equal weights, arithmetic in 16 bits chooses other experts than in float32. So the
+        # bound is for the run's weights in float32, as far as PEFT can load them.
+        dtype = run.summary["config"]["model"]["dtype"]
+        if dtype in ("bfloat16", "float16"):
+            model = references.load_model(run.inputs.base, run.inputs.find_result("run"), dtype)
+            references.check_loss(run.inputs, model, scores[1], outputs[1].log, tolerance)
+        tolerance = run.tolerance
     expect(abs(losses[0] - losses[1]) < tolerance, "the default export scores as its run", losses)
 
 
