@@ -24,7 +24,8 @@ from thinwire.app.launch.job import RunOffer
 from thinwire.app.launch.pairing import job, pairs
 from thinwire.app.launch.transfer import inputs
 from thinwire.app.planning.resolve.resolve import resolve
-from thinwire.app.runs import kept_data
+from thinwire.app.runs import kept_data, run_exports
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.pretrained.continued_adapter import load_adapter_weights
 from thinwire.app.tasks.registry import task_of
 from thinwire.models.files import Files
@@ -248,6 +249,20 @@ def test_a_job_reads_no_model_and_no_template_outside_the_work_folder(work):
         chat_template.read_file(work.parent / "private.txt", "template")
     with pytest.raises(ConfigError, match="outside the work folder"):
         Files(work.parent)
+
+
+@pytest.mark.parametrize("place", ["work/run", "run"])
+def test_a_job_finds_no_earlier_run_outside_the_work_folder(work, place):
+    run = work.parent / place
+    for folder in (run, work / "adapter"):
+        folder.mkdir()
+    RunInfo.create(run, "mine")
+    (run / "config.toml").write_text("")
+    run_exports.remember_run(run)
+    (work / "adapter/adapter_config.json").write_text("{}")
+    (work / "adapter/README.md").write_text('---\nthinwire_run: "mine"\n---\n')
+    config = by_name.build(CHATS | {"lora.adapter": "adapter"})
+    assert run_exports.list_earlier_runs(config) == ([run] if run.parent == work else [])
 
 
 @pytest.mark.parametrize("name", ["private.txt", "absent.txt"])

@@ -18,6 +18,7 @@ from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.runs import stored_settings
 from thinwire.app.runs.run_info import RUN_FILE, RunInfo
 from thinwire.app.runs.stored_run import StoredRun
+from thinwire.utils import confinement
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.digest_cache import find_cache_folder
@@ -55,6 +56,8 @@ def find_owner(folder: Path) -> Path | None:
     run = folder.resolve().parent
     if run == folder.parent.resolve():  # Messages then spell it as the user has.
         run = folder.parent
+    if not (confinement.is_allowed(run) and confinement.is_allowed(folder / CARD)):
+        return None
     run_id = RunInfo.read_if_any(run).run
     is_own = (
         read_card_metadata(folder).get("run") == run_id
@@ -85,7 +88,8 @@ def _find_exporter(folder: Path) -> Path | None:
     run_id = read_card_metadata(folder).get("run")
     with contextlib.suppress(OSError):
         run = Path(os.fsdecode(_locate_note(run_id).read_bytes()))
-        if RunInfo.read_if_any(run).run == run_id:
+        # Another machine's job may name any run of this user's.
+        if confinement.is_allowed(run) and RunInfo.read_if_any(run).run == run_id:
             return run
     return None
 
