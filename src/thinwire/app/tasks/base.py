@@ -624,9 +624,9 @@ class Task(ABC):
 
         sent_data.write_file(data.drop_remarks(), path)
 
+    @abstractmethod
     def get_data_type(self) -> type[Data]:
-        """Return the class of the data, which ``load_data`` builds from those that were sent."""
-        raise NotImplementedError
+        """Return the class of the data that ``load_data`` returns."""
 
     @abstractmethod
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:

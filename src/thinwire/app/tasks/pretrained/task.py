@@ -162,6 +162,11 @@ class CausalTask(Task):
         """Return the classes that the model has already."""
         return None
 
+    def get_data_type(self) -> type[Data]:
+        from thinwire.app.tasks.pretrained.texts import Texts
+
+        return Texts
+
     def write_sent_file(self, data: Data, path: Path) -> None:
         from thinwire.app.tasks.pretrained import sample_file
         from thinwire.app.tasks.pretrained.texts import Texts
