@@ -193,6 +193,19 @@ def test_a_key_follows_the_content_and_the_names_of_the_data(setting, tmp_path, 
     assert find_key(tmp_path, setting) == keys[-1]
 
 
+@pytest.mark.parametrize(
+    "setting", ['model.path="model"', 'lora.adapter="model"', 'data.chat_template="model/file"']
+)
+def test_a_key_follows_the_files_of_a_local_model(setting, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("model").mkdir()
+    keys = []
+    for content in "one", "two", "one":
+        Path("model/file").write_text(content)
+        keys.append(find_key(tmp_path, setting))
+    assert keys[0] == keys[2] != keys[1]
+
+
 def test_a_key_follows_a_data_set_on_the_hub(tmp_path, monkeypatch):
     monkeypatch.setattr(hub, "fetch", lambda name, *_: hub.Fetched(name, tmp_path, ["train.txt"]))
     (tmp_path / "train.txt").write_text("one")

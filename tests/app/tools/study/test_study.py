@@ -191,7 +191,7 @@ def test_a_study_ends_if_its_data_change_between_two_runs(tmp_path):
     study = read_options([str(grid)]).grid
     assert study.case(study.plans[0], 0, None).key
     text.write_text("after")
-    with pytest.raises(ConfigError, match="the data have changed during the study"):
+    with pytest.raises(ConfigError, match="the data or the model have changed"):
         runner.Runner(tmp_path, 1, print).run(study.finals(study.plans[1], None))
 
 

@@ -33,7 +33,7 @@ import os
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from thinwire.app.config import by_name, config, plugins
 from thinwire.app.config.spelling import convert_values, from_text, read_text
@@ -42,6 +42,7 @@ from thinwire.app.data import hub
 from thinwire.app.runs import held_out, kept_data
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.words import one_line
+from thinwire.utils.digest_cache import CachedDigest
 from thinwire.utils.errors import DataError
 from thinwire.utils.spec import nearest
 from thinwire.utils.units import parse_rate
@@ -61,10 +62,42 @@ _KEYS = {
 _PLAN_KEYS = {"name", "forward", "backward", "gradients", "settings", "seeds"}
 _MOST_CASES = 10_000
 _LARGEST = 1e300
+_PLACES = ("model.path", "lora.adapter", "data.chat_template")
 
 
-def hash_data(data: config.DataConfig) -> str:
-    """Return a digest of the data's files, with their names, which may be classes or splits."""
+class Inputs(NamedTuple):
+    """The settings that name files whose content decides the losses.
+
+    Attributes:
+        data: Those of the data.
+        places: The model, its adapter and its chat template, as far as they are on this machine.
+    """
+
+    data: config.DataConfig
+    places: tuple[str, ...]
+
+
+def hash_inputs(inputs: Inputs) -> str:
+    """Return a digest of the content of the data and of the model's files."""
+    digests = [_hash_data(inputs.data), *map(_hash_place, inputs.places)]
+    return hashlib.sha256(json.dumps(digests).encode()).hexdigest()
+
+
+def _hash_place(place: str) -> str:
+    """Return a digest of a file, or of the files of a folder. That of large weights is cached."""
+    path = Path(place)
+    with blame(f"can't read {place}", OSError):
+        files = sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [path]
+        cached = CachedDigest("files", files)
+    digest = cached.get()
+    if digest is None:
+        digest = held_out.hash_files(files)
+        cached.put(digest)
+    return digest
+
+
+def _hash_data(data: config.DataConfig) -> list[tuple[str, str]]:
+    """Return the digests of the data's files, with their names, which may be classes or splits."""
     paths = list(kept_data.stamp_files(data))
     for path in kept_data.list_paths(data):
         for entry in data_files.parse_path(path):
@@ -74,8 +107,7 @@ def hash_data(data: config.DataConfig) -> str:
                     paths += [str(fetched.folder / name) for name in fetched.files]
     # The files may move together with the study.
     root = os.path.commonprefix(paths)  # noqa: RUF071  commonpath refuses several drives.
-    digests = sorted((path.removeprefix(root), held_out.hash_files([path])) for path in paths)
-    return hashlib.sha256(json.dumps(digests).encode()).hexdigest()
+    return sorted((path.removeprefix(root), held_out.hash_files([path])) for path in paths)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -95,31 +127,35 @@ class StudyCase:
     seed: int
     lr: float | None  # None: that of the settings
     settings: Settings
-    hash_data_once: Callable[[config.DataConfig], str]
+    hash_inputs_once: Callable[[Inputs], str]
 
     @property
-    def data(self) -> config.DataConfig:
-        """The settings that name the data's files."""
-        return config.DataConfig(
+    def inputs(self) -> Inputs:
+        """The settings that name the files of the data and the model."""
+        data = config.DataConfig(
             path=self.settings.get("data.path"),
             mix=tuple(self.settings.get("data.mix") or ()),
             validation=self.settings.get("data.validation", 0),
         )
+        places = (os.path.expanduser(self.settings.get(name) or "") for name in _PLACES)  # noqa: PTH111
+        # Unlike Path, this takes a template's text, which may be too long for a name.
+        return Inputs(data, tuple(filter(os.path.exists, places)))
 
     @property
-    def has_changed_data(self) -> bool:
-        """Whether the data are no longer those of the ``key``."""
-        return hash_data(self.data) != self.hash_data_once(self.data)
+    def has_changed_inputs(self) -> bool:
+        """Whether the data or the model are no longer those of the ``key``."""
+        return hash_inputs(self.inputs) != self.hash_inputs_once(self.inputs)
 
     @property
     def key(self) -> str:
-        """A digest of all settings, and of the contents of plugins and data.
+        """A digest of all settings, and of the contents of plugins, data and a local model.
 
         Runs with the same key give the same losses.
         """
         settings = dict(self.settings)
-        if kept_data.list_paths(self.data):  # The built-in text never changes.
-            settings["data"] = self.hash_data_once(self.data)
+        inputs = self.inputs
+        if kept_data.list_paths(inputs.data) or inputs.places:  # The built-in text never changes.
+            settings["data"] = self.hash_inputs_once(inputs)
         if files := settings.pop("plugin", ()):
             with contextlib.suppress(OSError):  # loading the plugins reports the error
                 settings["plugin"] = plugins.hash_plugins(files).hex()
@@ -148,9 +184,9 @@ class Grid:
     target: float | None = None
     deviations: tuple[str, ...] = ()
     not_run: str | None = None
-    #: The keys of all cases are those of the data as the study has first found them.
-    hash_data_once: Callable[[config.DataConfig], str] = dataclasses.field(
-        default_factory=lambda: functools.cache(hash_data), compare=False
+    #: The keys of all cases are those of the files as the study has first found them.
+    hash_inputs_once: Callable[[Inputs], str] = dataclasses.field(
+        default_factory=lambda: functools.cache(hash_inputs), compare=False
     )
 
     def case(self, plan: StudyPlan, seed: int, lr: float | None) -> StudyCase:
@@ -158,7 +194,7 @@ class Grid:
         settings = {**_SHARED, **self.settings, **plan.settings, "train.seed": seed}
         if lr is not None:
             settings["train.lr"] = lr
-        return StudyCase(plan, seed, lr, settings, self.hash_data_once)
+        return StudyCase(plan, seed, lr, settings, self.hash_inputs_once)
 
     def trials(self, plan: StudyPlan) -> list[StudyCase]:
         """Return the runs that choose a plan's learning rate; empty if there is no choice."""

@@ -148,8 +148,8 @@ class Runner:
         words = ["train", "--resume", str(folder)]
         words += [f"--plugin={file}" for file in case.settings.get("plugin", ())]
         if not resumed:
-            if case.has_changed_data:
-                raise ConfigError("the data have changed during the study; start it again")
+            if case.has_changed_inputs:
+                raise ConfigError("the data or the model have changed; start the study again")
             shutil.rmtree(folder, ignore_errors=True)
             folder.parent.mkdir(parents=True, exist_ok=True)
             settings = folder.parent / f"{case.key}.toml"
