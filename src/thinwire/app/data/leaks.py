@@ -5,13 +5,13 @@ from __future__ import annotations
 import collections
 import itertools
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 import xxhash
 
-from thinwire.app.data.conversations import ASSISTANT, TEMPLATE_ARGUMENTS, Message
+from thinwire.app.data.conversations import ASSISTANT, TEMPLATE_ARGUMENTS, USER, Message
 from thinwire.app.data.record import Record, RecordList
 from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.splits import find_split
@@ -23,6 +23,8 @@ _READ_FIELDS = ("role", "name", "tools", TEMPLATE_ARGUMENTS)
 #: a few-shot example. New chats will have it too, so it is no leak.
 _FEWEST_BRANCHES = 3
 _MOST_BRANCHES = 20
+_NO_ENDINGS = (0, 0, 0)
+_MIN_ANSWER = 40  # characters; unrelated chats may well share a shorter answer, such as a number
 
 
 class Families(NamedTuple):
@@ -39,32 +41,86 @@ class Families(NamedTuple):
     are_openings: np.ndarray
 
 
-def find_families(*parts: Sequence[Record], most: int = _MOST_BRANCHES) -> Families:
-    """Return the families among the records of all ``parts``, which are numbered together.
+class _Hashes(NamedTuple):
+    """The hashes by which chats are compared.
 
-    A family has up to ``most`` different conversations.
+    Attributes:
+        turns: The result of ``hash_turns`` by index, for the chats that begin like another one.
+        last: For each record, the hashes of the endings of its last answer, or zeros.
+        previous: The same for the answers with which its previous row in a log would end.
     """
-    # Only chats with the same first answer can be related, and most have one of their own.
-    firsts = np.fromiter(map(_hash_first_answer, itertools.chain(*parts)), np.int64)
-    _, places, counts = np.unique(firsts, return_inverse=True, return_counts=True)
-    may_be_related = (counts[places] > 1) & (firsts != 0)
+
+    turns: dict[int, list[int]]
+    last: np.ndarray
+    previous: np.ndarray
+
+
+def find_families(*parts: Sequence[Record]) -> Families:
+    """Return the families among the records of all ``parts``, which are numbered together."""
+    return _group_chats(_hash_chats(parts), _MOST_BRANCHES)
+
+
+def describe_one_family(records: Sequence[Record]) -> str:
+    """Return why nothing can be held out of records that must all stay together."""
+    repeats = f", in {len(records)} rows" if len(records) > 1 else ""
+    return (
+        f"{records[0].where}: there is one text only{repeats}; give more, so that some can be kept "
+        "for validation, or others with --data.validation, or set that to 0"
+    )
+
+
+def join_groups(leaders: np.ndarray, pairs: Iterable[tuple[int, int]]) -> np.ndarray:
+    """Return the first record of each record's group, after the groups of each pair are joined."""
+    leaders = leaders.copy()  # a union-find structure
+
+    def find_leader(index: int) -> int:
+        while leaders[index] != index:
+            leaders[index] = leaders[leaders[index]]
+            index = leaders[index]
+        return index
+
+    for pair in pairs:
+        first, later = sorted(map(find_leader, pair))
+        leaders[later] = first
+    while (leaders[leaders] != leaders).any():
+        leaders = leaders[leaders]
+    return leaders
+
+
+def _hash_chats(parts: Sequence[Sequence[Record]]) -> _Hashes:
+    """Hash the records of all ``parts``. Large data are read once, but for related chats."""
+    width = len(_NO_ENDINGS)
+    rows = map(_hash_answers, itertools.chain(*parts))
+    hashes = np.fromiter(rows, np.dtype((np.int64, 1 + 3 * width)), sum(map(len, parts)))
+    firsts, last, previous = np.split(hashes, [1, 1 + width], axis=1)
+
+    # Only chats with the same first answer can share turns, and most have one of their own.
+    _, places, counts = np.unique(firsts[:, 0], return_inverse=True, return_counts=True)
+    may_be_related = (counts[places] > 1) & (firsts[:, 0] != 0)
     turns: dict[int, list[int]] = {}
     start = 0
     for part in parts:
         for index in np.flatnonzero(may_be_related[start : start + len(part)]).tolist():
             turns[start + index] = hash_turns(part[index])
         start += len(part)
+    return _Hashes(turns, last, previous)
+
+
+def _group_chats(hashes: _Hashes, most: int) -> Families:
+    """Return the families, in which up to ``most`` different conversations share an answer."""
+    turns = hashes.turns
+    count = len(hashes.last)
 
     # A conversation counts once, however many of its beginnings are rows too.
     continued = {turn for chat in turns.values() for turn in chat[:-1]}
     whole = {chat[-1]: chat for chat in turns.values() if chat[-1] not in continued}
     branches = collections.Counter(turn for chat in whole.values() for turn in chat)
-    total = len(firsts) - len(turns) + len(whole)
+    total = count - len(turns) + len(whole)
     limit = min(max(total // 5, _FEWEST_BRANCHES), most, max(1, total - 1))
 
-    leaders = np.arange(len(firsts))
-    openings = np.zeros(len(firsts), np.int32)
-    are_openings = np.zeros(len(firsts), bool)
+    leaders = np.arange(count)
+    openings = np.zeros(count, np.int32)
+    are_openings = np.zeros(count, bool)
     first_chats: dict[int, int] = {}
     for index, chat in turns.items():
         own = [turn for turn in chat if branches[turn] <= limit]
@@ -72,7 +128,33 @@ def find_families(*parts: Sequence[Record], most: int = _MOST_BRANCHES) -> Famil
         are_openings[index] = not own
         # Chats that share any later turn share this one too.
         leaders[index] = first_chats.setdefault(own[0] if own else chat[-1], index)
+    leaders = join_groups(leaders, _iter_continuations(hashes, leaders, are_openings, limit))
     return Families(leaders, openings, are_openings)
+
+
+def _iter_continuations(
+    hashes: _Hashes, leaders: np.ndarray, are_openings: np.ndarray, limit: int
+) -> Iterator[tuple[int, int]]:
+    """Yield the families of two rows of a log, of which the second goes on where the first ends.
+
+    They may begin differently, as with the time in the system prompt, or a shortened history.
+    """
+    endings = np.where(are_openings[:, None], 0, hashes.last)
+    common = np.setdiff1d(np.intersect1d(endings, hashes.previous), [0])
+
+    def list_families(keys: np.ndarray) -> dict[int, set[int]]:
+        families = collections.defaultdict(set)
+        is_common = np.isin(keys, common)
+        owners = leaders[np.nonzero(is_common)[0]]
+        for key, leader in zip(keys[is_common].tolist(), owners.tolist(), strict=True):
+            families[key].add(leader)
+        return families
+
+    continuing = list_families(hashes.previous)
+    for key, (first, *others) in list_families(endings).items():
+        # An ending of several families is a stock phrase, and one that many continue an opening.
+        if not others and len(continuing[key]) <= limit:
+            yield from ((first, later) for later in continuing[key])
 
 
 def hash_turns(record: Record) -> list[int]:
@@ -124,22 +206,40 @@ def _find_relatives(train: Sequence[Record], held: Sequence[Sequence[Record]]) -
     """Return whether each training chat is in the family of a held-out one."""
     count = len(train)
     # These families are lost for training, so those that a rare greeting would make stay.
-    small = find_families(train, *held, most=_FEWEST_BRANCHES)
+    hashes = _hash_chats([train, *held])
+    small = _group_chats(hashes, _FEWEST_BRANCHES)
     are_related = np.isin(small.leaders[:count], small.leaders[count:])
     are_beginnings = small.are_openings[count:]  # Several chats continue these.
     if are_beginnings.any():
-        leaders = find_families(train, *held).leaders
+        leaders = _group_chats(hashes, _MOST_BRANCHES).leaders
         are_related |= np.isin(leaders[:count], leaders[count:][are_beginnings])
     return are_related
 
 
-def _hash_first_answer(record: Record) -> int:
-    """Return a quick hash of the texts up to a chat's first answer, or 0 if there is none."""
-    if not isinstance(record.content, str):
-        for place, message in enumerate(record.content):
-            if message["role"] == ASSISTANT:
-                return hash(tuple(map(_get_bare_text, record.content[: place + 1])))
-    return 0
+def _hash_answers(record: Record) -> tuple[int, ...]:
+    """Return quick hashes of a chat up to its first answer, and of three answers' endings.
+
+    These answers are the last, the one before it, and the one before the last question, since a log
+    with tools has a row for each call or for each question. A missing one gives zeros.
+    """
+    texts: list[str] = []
+    first = 0
+    last = before_last = before_question = _NO_ENDINGS
+    for message in () if isinstance(record.content, str) else record.content:
+        texts.append(_get_bare_text(message))
+        if message["role"] == USER:
+            before_question = last
+        elif message["role"] == ASSISTANT:
+            first = first or hash(tuple(texts))
+            before_last = last
+            last = _hash_endings(tuple(texts[-3:]))
+    return first, *last, *before_last, *before_question
+
+
+def _hash_endings(texts: tuple[str, ...]) -> tuple[int, int, int]:
+    """Hash an answer alone, with the text before it, and with all ``texts`` before it."""
+    alone = hash(texts[-1]) if len(texts[-1]) >= _MIN_ANSWER else 0
+    return alone, hash(texts[-2:]), hash(texts)
 
 
 def _get_bare_text(message: Message) -> str:

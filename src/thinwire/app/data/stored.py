@@ -138,9 +138,7 @@ class StoredRecords(Sequence[Record]):
         found: np.ndarray = by_number[self.rows["label"]]
         return found
 
-    def hold_out(
-        self, folder: Path, fraction: float, seed: int, leaders: np.ndarray
-    ) -> StoredRecords:
+    def hold_out(self, folder: Path, fraction: float, seed: int, leaders: np.ndarray) -> None:
         """Move ``fraction`` of the records into ``folder``, but no more than an exact loss needs.
 
         They are chosen by their content, and records that occur only once are preferred. Each goes
@@ -156,12 +154,13 @@ class StoredRecords(Sequence[Record]):
             most = int(np.searchsorted(self.sizes[once].cumsum(), _MOST_HELD_BYTES))
             once = once[: max(1, most)]
         are_held = np.isin(order, order[once])
+        if are_held.all():  # The last of a few long conversations is left for training.
+            are_held = np.isin(order, order[once[:-1]])
         folder.mkdir()
         os.link(self.folder / "content", folder / "content")
         _describe(folder, self._labels, self._sources)
         self.rows[are_held].tofile(folder / "rows")
         self.keep(~are_held)
-        return StoredRecords(folder)
 
     def files(self) -> tuple[list[str], np.ndarray]:
         """Return the names of the files, and the number of each record's file."""

@@ -12,11 +12,10 @@ import numpy as np
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data.record import Record
 from thinwire.app.runs import held_out, run_exports
-from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.base import Data
-from thinwire.app.tasks.pretrained.earlier_runs import find_trained
+from thinwire.app.tasks.pretrained.earlier_runs import TrainedRun
 from thinwire.app.tasks.pretrained.texts import read_records
 from thinwire.utils.console.words import counted, listed
 
@@ -32,23 +31,24 @@ class Overlap:
 def find_overlap(config: Config, data: Data, folder: Path, split: str) -> Overlap:
     """Find the records of a split that the run in ``folder``, or one that it continues, has had."""
     earlier = run_exports.list_continued_runs(folder)
+    notes = [] if earlier else _note_stray_export(config, folder)
+    notes = notes or _note_lost_run([folder, *earlier][-1])
+    runs: list[TrainedRun] = []
     # A run's own splits are apart, but an earlier run may have split the same file otherwise.
-    runs = [folder, *earlier] if config.data.is_whole else earlier
-    runs = [run for run in runs if (run / KEPT_SAMPLES / OWNED).exists()]
+    for path in [folder, *earlier] if config.data.is_whole else earlier:
+        try:
+            runs += filter(None, [TrainedRun.read(path)])
+        except ConfigError as error:
+            notes.append(f"note: {error}; the records that it was trained on are not recognized")
+
     records = _read_scored_records(config, data, split) if runs else ()
     are_trained = np.zeros(len(records), bool)
     learners = []
-    notes = [] if earlier else _note_stray_export(config, folder)
-    notes = notes or _note_lost_run([folder, *earlier][-1])
     for run in runs:
-        try:
-            are_known = find_trained(records, run)
-        except ConfigError as error:
-            notes.append(f"note: {error}; the records that it was trained on are not recognized")
-            continue
+        are_known = run.find_trained(records)
         are_trained |= are_known
         if are_known.any():
-            learners.append("the run" if run == folder else run.name)
+            learners.append("the run" if run.folder == folder else run.folder.name)
     count = int(are_trained.sum())
     if count:
         share = f"{count:,} of {counted(len(records), 'record')}"

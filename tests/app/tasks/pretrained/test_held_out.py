@@ -48,6 +48,44 @@ def test_a_log_keeps_each_conversation_on_one_side(is_large, model, tmp_path, mo
     assert len(trained | held) == 4 * 40
 
 
+def add_clock(row, number):
+    return [{"role": "system", "content": f"m{1000 + number}"}, *row]
+
+
+def keep_two_turns(row, _):
+    return row[-4:]
+
+
+def add_passage(row, number):
+    """Put a retrieved passage before the last question, which later rows have without it."""
+    padded = [x | {"content": x["content"] + " ?" * 20} for x in row]
+    padded[-2]["content"] = f"m{1000 + number} ?"
+    return padded
+
+
+@pytest.mark.long_except("False-*")
+@pytest.mark.parametrize("change", [add_clock, keep_two_turns, add_passage])
+@pytest.mark.parametrize("is_large", [False, True])
+def test_the_rows_of_a_log_need_not_begin_alike(is_large, change, model, tmp_path, monkeypatch):
+    if is_large:
+        monkeypatch.setattr(large, "TOKENIZED", 100)
+    rows = [talk(number, turns) for number in range(40) for turns in (1, 2, 3, 4)]
+    rows = [change(row, number) for number, row in enumerate(rows)]
+    trained, held = split_marks(model, tmp_path / "log.jsonl", rows, "--model.context=256")
+    assert 4 <= len(held) <= 16
+    assert not trained & held
+    assert len(trained | held) == 4 * 40
+
+
+def test_a_stock_phrase_neither_joins_nor_parts_conversations(model, tmp_path):
+    chats = [talk(number, 1) + GREETING + chat("?", f"m{10 * number + 1}") for number in range(40)]
+    rows = [messages[:end] for messages in chats for end in (2, 4, 6)]
+    rows = [add_clock(row, number) for number, row in enumerate(rows)]
+    trained, held = split_marks(model, tmp_path / "log.jsonl", rows)
+    assert trained & held == {"m2999"}
+    assert len(held - trained) == 2 * round(0.05 * 40)
+
+
 def test_a_common_greeting_does_not_join_all_chats(model, tmp_path):
     rows = [GREETING + talk(number, turns) for number in range(40) for turns in (0, 1, 2)]
     trained, held = split_marks(model, tmp_path / "log.jsonl", rows)
@@ -81,9 +119,25 @@ def test_a_given_validation_chat_leaves_the_others_with_its_greeting(model, tmp_
     assert len(trained) == 10 + 59
 
 
-def test_a_log_of_one_conversation_is_refused(model, tmp_path):
-    with pytest.raises(ConfigError, match="one text only, in 5 rows"):
-        split_marks(model, tmp_path / "log.jsonl", [talk(0, turns) for turns in range(1, 6)])
+@pytest.mark.long_except("False")
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_log_of_one_conversation_is_refused(is_large, model, tmp_path, monkeypatch):
+    if is_large:
+        monkeypatch.setattr(large, "TOKENIZED", 100)
+    rows = [talk(0, turns)[-4:] for turns in range(1, 10)]
+    with pytest.raises(ConfigError, match="one text only, in 9 rows"):
+        split_marks(model, tmp_path / "log.jsonl", rows)
+
+
+@pytest.mark.long
+def test_a_large_log_of_two_conversations_trains_on_one(model, tmp_path, monkeypatch):
+    monkeypatch.setattr(large, "TOKENIZED", 100)
+    rows = [talk(0, turns)[-4:] for turns in range(1, 200)] + [talk(50, 1), talk(50, 2)]
+    for seed in range(4):  # Either may be drawn first.
+        trained, held = split_marks(model, tmp_path / "log.jsonl", rows, f"--data.seed={seed}")
+        assert trained
+        assert held
+        assert not trained & held
 
 
 def finetune(home, *words, code=0):
@@ -163,6 +217,10 @@ def test_a_run_keeps_its_split_after_the_earlier_run_is_deleted(kind, model, tmp
     further = ["one", "texts.jsonl", f"--model.path={model}", "--data.seed=1", "--out=two"]
     finetune(tmp_path, *further, *options)
     assert read_held_out(tmp_path / "two") == read_held_out(tmp_path / "one")
+    write_rows(tmp_path / "some.jsonl", rows[:50])
+    scored = forks.done("eval", "two", "some.jsonl", "--json", cwd=tmp_path)
+    held = read_held_out(tmp_path / "one")
+    assert json.loads(scored.stdout)["trained"] == len({*range(50)} - held)
     before = summary_of(tmp_path / "two")["data"]["sha256"]
     shutil.rmtree(tmp_path / "one")
     forks.done("finetune", "--resume=two", "--steps=2", cwd=tmp_path)

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.config import Config, ConfigError, DataConfig
 from thinwire.app.data import leaks
 from thinwire.app.data.conversations import (
     ASSISTANT,
@@ -28,7 +28,7 @@ from thinwire.app.data.rows import add_system
 from thinwire.app.data.stored import hash_records
 from thinwire.app.runs import held_out, run_exports
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.runs.split_hashes import read_split
+from thinwire.app.runs.split_hashes import SplitHashes, read_split
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.documents import find_held_out_end, split_passages
 from thinwire.utils.console.words import listed
@@ -41,34 +41,59 @@ def hash_trained(records: Sequence[Record]) -> np.ndarray:
     return np.union1d(wholes, np.array(turns, np.uint64))
 
 
-def find_trained(records: Sequence[Record], run: Path) -> np.ndarray:
-    """Return whether a run has had each record, also as the beginning of a longer chat.
+@dataclasses.dataclass(frozen=True)
+class TrainedRun:
+    """What a stored run tells about its records.
 
-    Raises ConfigError if its hashes are damaged.
+    Attributes:
+        folder: The run's folder.
+        split: Its hashes.
+        data: Its settings of the data.
+        systems: The system prompts that it may have added to chats.
     """
-    hashes = read_split(run).trained
-    data = StoredRun(run).read_config().data
-    systems = {*filter(None, [data.system, RunInfo.read_if_any(run).system])}
-    numbers = []
-    keys = []
-    for number, record in enumerate(records):
+
+    folder: Path
+    split: SplitHashes
+    data: DataConfig
+    systems: Collection[str]
+
+    @classmethod
+    def read(cls, folder: Path) -> TrainedRun | None:
+        """Return None if the run has kept no hashes. Raises ConfigError if they are damaged."""
+        split = read_split(folder)
+        if not len(split.trained):
+            return None
+        data = StoredRun(folder).read_config().data
+        systems = {*filter(None, [data.system, RunInfo.read_if_any(folder).system])}
+        return cls(folder, split, data, systems)
+
+    def find_trained(self, records: Sequence[Record]) -> np.ndarray:
+        """Return whether the run has had each record, also as the beginning of a longer chat."""
+        numbers = []
+        keys = []
+        for number, record in enumerate(records):
+            forms = RecordList(self._iter_forms(record))
+            last_turns = [turn for form in forms for turn in leaks.hash_turns(form)[-1:]]
+            numbers += [number] * (len(forms) + len(last_turns))
+            keys += hash_records(forms).tolist() + last_turns
+        are_known = np.isin(np.array(keys, np.uint64), self.split.trained)
+        are_trained = np.zeros(len(records), bool)
+        are_trained[np.array(numbers, np.int64)[are_known]] = True
+        return are_trained
+
+    def _iter_forms(self, record: Record) -> Iterator[Record]:
         if isinstance(record.content, str):
-            forms = RecordList(_iter_text_forms(record, data.held_out))
+            yield from _iter_text_forms(record, self.data.held_out)
         else:
-            forms = RecordList(x for side in record.sides for x in _iter_chat_forms(side, systems))
-        last_turns = [turn for form in forms for turn in leaks.hash_turns(form)[-1:]]
-        numbers += [number] * (len(forms) + len(last_turns))
-        keys += hash_records(forms).tolist() + last_turns
-    are_trained = np.zeros(len(records), bool)
-    are_trained[np.array(numbers, np.int64)[np.isin(np.array(keys, np.uint64), hashes)]] = True
-    return are_trained
+            for side in record.sides:
+                yield from _iter_chat_forms(side, self.systems)
 
 
 @dataclasses.dataclass(frozen=True)
 class EarlierRuns:
     """The runs whose result a new run trains further, as far as they have kept their hashes."""
 
-    folders: Sequence[Path] = ()
+    runs: Sequence[TrainedRun] = ()
 
     @classmethod
     def find(cls, config: Config) -> EarlierRuns:
@@ -78,8 +103,12 @@ class EarlierRuns:
         is_own = data.validation_path is not None and data.validation_path == data.path
         if data.pinned or data.is_split or data.is_whole or is_own:
             return cls()
-        runs = run_exports.list_earlier_runs(config)
-        return cls([run for run in runs if len(read_split(run).trained)])
+        return cls([*filter(None, map(TrainedRun.read, run_exports.list_earlier_runs(config)))])
+
+    @property
+    def names(self) -> str:
+        """Their folders, as a message lists them."""
+        return listed([str(run.folder) for run in self.runs])
 
     def find_trained(self, records: Sequence[Record], openings: Sequence[int]) -> np.ndarray:
         """Return whether each record has an answer that one of the runs was trained on.
@@ -93,13 +122,13 @@ class EarlierRuns:
                 numbers.append(number)
                 beginnings.append(beginning)
         are_trained = np.zeros(len(records), bool)
-        for run in self.folders:
-            are_trained[np.array(numbers, np.int64)[find_trained(beginnings, run)]] = True
+        for run in self.runs:
+            are_trained[np.array(numbers, np.int64)[run.find_trained(beginnings)]] = True
         return are_trained
 
     def find_held_out(self, records: Sequence[Record]) -> list[bool]:
         """Return whether each record begins like one that one of the runs has held out."""
-        serialized = [read_split(run).held_out or "[]" for run in self.folders]
+        serialized = [run.split.held_out or "[]" for run in self.runs]
         held = [
             record for text in serialized for record in held_out.parse_records(json.loads(text))
         ]
@@ -108,10 +137,9 @@ class EarlierRuns:
 
     def check_ends(self, documents: Sequence[Record], fraction: float) -> None:
         """Raise ConfigError if a run was trained on the last ``fraction`` of these documents."""
-        for run in self.folders:
-            data = StoredRun(run).read_config().data
-            has_kept_ends = data.validation_path is None and data.held_out >= fraction
-            if not has_kept_ends and find_trained(documents, run).any():
+        for run in self.runs:
+            has_kept_ends = run.data.validation_path is None and run.data.held_out >= fraction
+            if not has_kept_ends and run.find_trained(documents).any():
                 raise EarlierRuns([run]).refuse_validation(f"the ends of {documents[0].path}")
 
     def describe_shortfall(
@@ -119,17 +147,16 @@ class EarlierRuns:
     ) -> list[str]:
         """Return a note if far less than the ``fraction`` of the records is ``held`` out."""
         wanted = fraction * len(dataset.train) if dataset.validation is None else 0
-        if not self.folders or not 0 < len(held) < wanted / 2:
+        if not self.runs or not 0 < len(held) < wanted / 2:
             return []
-        runs = listed([str(run) for run in self.folders])
-        return [f"less is held out than usual, since most of the data were trained on in {runs}"]
+        reason = f"most of the data were trained on in {self.names}"
+        return [f"less is held out than usual, since {reason}"]
 
     def refuse_validation(self, subject: str) -> ConfigError:
         """Return the error for data of which nothing is left to validate on."""
         return ConfigError(
-            f"{subject} can't be held out, since that was trained on in "
-            f"{listed([str(run) for run in self.folders])}; validate on other data with "
-            "--data.validation FILE, or on nothing with --data.validation 0"
+            f"{subject} can't be held out, since that was trained on in {self.names}; validate on "
+            "other data with --data.validation FILE, or on nothing with --data.validation 0"
         )
 
 

@@ -48,7 +48,7 @@ def drop_trained(dataset: Records, data: DataConfig, earlier: EarlierRuns) -> Re
 
     Raises ConfigError if that leaves nothing to validate on.
     """
-    if not (earlier.folders or data.pinned):
+    if not (earlier.runs or data.pinned):
         return dataset
     for name, part in dataset.parts.items():
         if name == "train":
@@ -79,7 +79,7 @@ def pin_held_out(
     data: DataConfig, earlier: EarlierRuns, *held: Sequence[Record] | None
 ) -> Sequence[int]:
     """Return the ``data.pinned`` that gives the same splits where the earlier runs are missing."""
-    if not earlier.folders:
+    if not earlier.runs:
         return [*data.pinned]
     records = RecordList(record for part in held for record in part or ())
     return sorted({*hash_records(records).tolist()})
@@ -105,14 +105,10 @@ def _draw_held_out(records: Sequence[Record], data: DataConfig, earlier: Earlier
     families = leaks.find_families(records)
     groups = _group_records(records, families.leaders.tolist(), data)
     if len(set(groups)) == 1:
-        repeats = f", in {len(records)} rows" if len(records) > 1 else ""
-        raise ConfigError(
-            f"{records[0].where}: there is one text only{repeats}; give more, so that some can "
-            "be kept for validation, or others with --data.validation, or set that to 0"
-        )
+        raise ConfigError(leaks.describe_one_family(records))
     choices = set(groups).difference(itertools.compress(groups, families.are_openings))
     held = _select_lowest(choices or set(groups), data.held_out)
-    if earlier.folders:
+    if earlier.runs:
         held = _avoid_trained(held, choices, groups, records, families.openings, earlier)
     return [group in held for group in groups]
 
@@ -173,21 +169,13 @@ def _avoid_trained(
 
 def _connect(keys: list[bytes], links: list[list[Hashable]]) -> list[bytes]:
     """Give all records that common ``links`` connect the key of the first of them."""
-    leaders = [*range(len(keys))]  # a union-find structure
-
-    def find_leader(index: int) -> int:
-        while leaders[index] != index:
-            leaders[index] = leaders[leaders[index]]
-            index = leaders[index]
-        return index
-
     first_records: dict[Hashable, int] = {}
-    for index, own_links in enumerate(links):
-        for link in own_links:
-            other = first_records.setdefault(link, index)
-            first, later = sorted([find_leader(index), find_leader(other)])
-            leaders[later] = first
-    return [keys[find_leader(index)] for index in range(len(keys))]
+    pairs = [
+        (first_records.setdefault(link, index), index)
+        for index, own_links in enumerate(links)
+        for link in own_links
+    ]
+    return [keys[leader] for leader in leaks.join_groups(np.arange(len(keys)), pairs)]
 
 
 def list_images(records: Iterable[Record]) -> set[str]:
