@@ -23,6 +23,7 @@ TWO_PASSES = replace(
     side_tensor=SideTensor("the rest", lambda forward: "bf16"),
 )
 WORDS = ["base", "pairs.jsonl", "--dpo", "--data.validation=pairs.jsonl", "--train.examples=0"]
+WORDS.append("--data.long-texts=truncate")  # Some pairs are longer than the model takes.
 
 
 @pytest.mark.parametrize(("plan", "added"), [(("raw", "raw"), 2), (OFF, 4)])
