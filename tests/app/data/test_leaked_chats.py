@@ -31,7 +31,7 @@ LEAKED = [
 ]
 OTHERS = [
     chat("When?", "At six. Or later."),
-    chat("Where?", "Here.", "When?", "At six."),
+    chat("Who?", "Me.", "When?", "At six."),
     called("a", zones=3, child=True),
 ]
 

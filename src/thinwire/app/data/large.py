@@ -30,7 +30,7 @@ from thinwire.app.data.records import Records
 from thinwire.app.data.rows import Field
 from thinwire.app.data.rules import switches
 from thinwire.app.data.splits import PARTS
-from thinwire.app.data.stored import StoredRecords, hash_records
+from thinwire.app.data.stored import StoredRecords
 from thinwire.app.data.table import LeftOut
 from thinwire.app.data.unusable import Fault
 from thinwire.utils import disk
@@ -230,9 +230,9 @@ def _hold_out(train: StoredRecords, folder: Path, request: Request) -> None:
     leaders = np.arange(len(train))
     if not train.are_texts:
         families = leaks.find_families(train)
+        if not families.leaders.any():
+            raise DataError(leaks.describe_one_family(train))
         leaders = np.where(families.are_openings, -1, families.leaders)
-    if len(np.unique(hash_records(train)[leaders])) == 1:
-        raise DataError(leaks.describe_one_family(train))
     train.hold_out(folder, request.fraction, request.seed, leaders)
 
 

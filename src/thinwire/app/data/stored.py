@@ -154,7 +154,7 @@ class StoredRecords(Sequence[Record]):
             most = int(np.searchsorted(self.sizes[once].cumsum(), _MOST_HELD_BYTES))
             once = once[: max(1, most)]
         are_held = np.isin(order, order[once])
-        if are_held.all():  # The last of a few long conversations is left for training.
+        if are_held.all() and len(once) > 1:  # One of a few long conversations is left to train.
             are_held = np.isin(order, order[once[:-1]])
         folder.mkdir()
         os.link(self.folder / "content", folder / "content")
