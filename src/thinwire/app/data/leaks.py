@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import itertools
 import json
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -23,6 +24,9 @@ _READ_FIELDS = ("role", "name", "tools", TEMPLATE_ARGUMENTS)
 #: a few-shot example. New chats will have it too, so it is no leak.
 _FEWEST_BRANCHES = 3
 _MOST_BRANCHES = 20
+#: A conversation that has most rows of a log is cut into so many pieces, unless they get too short.
+_PIECES = 20
+_MIN_PIECE = 5
 _NO_ENDINGS = (0, 0, 0)
 _MIN_ANSWER = 40  # characters; unrelated chats may well share a shorter answer, such as a number
 
@@ -57,7 +61,8 @@ class _Hashes(NamedTuple):
 
 def find_families(*parts: Sequence[Record]) -> Families:
     """Return the families among the records of all ``parts``, which are numbered together."""
-    return _group_chats(_hash_chats(parts), _MOST_BRANCHES)
+    hashes = _hash_chats(parts)
+    return _group_chats(hashes, _MOST_BRANCHES, max(len(hashes.last) // _PIECES, _MIN_PIECE))
 
 
 def describe_one_family(records: Sequence[Record]) -> str:
@@ -69,9 +74,15 @@ def describe_one_family(records: Sequence[Record]) -> str:
     )
 
 
-def join_groups(leaders: np.ndarray, pairs: Iterable[tuple[int, int]]) -> np.ndarray:
-    """Return the first record of each record's group, after the groups of each pair are joined."""
+def join_groups(
+    leaders: np.ndarray, pairs: Iterable[tuple[int, int]], max_size: float = math.inf
+) -> np.ndarray:
+    """Return the first record of each record's group, after the groups of each pair are joined.
+
+    Two groups stay apart if they have more than ``max_size`` records together.
+    """
     leaders = leaders.copy()  # a union-find structure
+    sizes = np.bincount(leaders)
 
     def find_leader(index: int) -> int:
         while leaders[index] != index:
@@ -81,7 +92,9 @@ def join_groups(leaders: np.ndarray, pairs: Iterable[tuple[int, int]]) -> np.nda
 
     for pair in pairs:
         first, later = sorted(map(find_leader, pair))
-        leaders[later] = first
+        if first != later and sizes[first] + sizes[later] <= max_size:
+            leaders[later] = first
+            sizes[first] += sizes[later]
     while (leaders[leaders] != leaders).any():
         leaders = leaders[leaders]
     return leaders
@@ -106,8 +119,11 @@ def _hash_chats(parts: Sequence[Sequence[Record]]) -> _Hashes:
     return _Hashes(turns, last, previous)
 
 
-def _group_chats(hashes: _Hashes, most: int) -> Families:
-    """Return the families, in which up to ``most`` different conversations share an answer."""
+def _group_chats(hashes: _Hashes, most: int, piece_size: int = 0) -> Families:
+    """Return the families, in which up to ``most`` different conversations share an answer.
+
+    If most rows continue each other, only up to ``piece_size`` of them are joined for that.
+    """
     turns = hashes.turns
     count = len(hashes.last)
 
@@ -128,8 +144,13 @@ def _group_chats(hashes: _Hashes, most: int) -> Families:
         are_openings[index] = not own
         # Chats that share any later turn share this one too.
         leaders[index] = first_chats.setdefault(own[0] if own else chat[-1], index)
-    leaders = join_groups(leaders, _iter_continuations(hashes, leaders, are_openings, limit))
-    return Families(leaders, openings, are_openings)
+
+    pairs = [*_iter_continuations(hashes, leaders, are_openings, limit)]
+    joined = join_groups(leaders, pairs)
+    are_in_longest = np.bincount(joined)[joined] > count / 2
+    if are_in_longest.any():
+        joined = np.where(are_in_longest, join_groups(leaders, pairs, piece_size), joined)
+    return Families(joined, openings, are_openings)
 
 
 def _iter_continuations(

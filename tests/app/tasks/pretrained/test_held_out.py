@@ -1,6 +1,7 @@
 """No answer that a run holds out was trained on, by it or by a run that it trains further."""
 
 import json
+import random
 import re
 import shutil
 
@@ -124,17 +125,29 @@ def test_a_given_validation_chat_leaves_the_others_with_its_greeting(model, tmp_
 def test_a_log_of_one_conversation_is_refused(is_large, model, tmp_path, monkeypatch):
     if is_large:
         monkeypatch.setattr(large, "TOKENIZED", 100)
-    rows = [talk(0, turns)[-4:] for turns in range(1, 10)]
+    rows = [talk(0, turns) for turns in range(1, 10)]
     with pytest.raises(ConfigError, match="one text only, in 9 rows"):
         split_marks(model, tmp_path / "log.jsonl", rows)
+
+
+def test_a_stretch_of_one_conversation_in_shuffled_windows_is_held_out(model, tmp_path):
+    conversation = talk(0, 400)
+    rows = [conversation[start : start + 4] for start in range(0, 798, 2)]
+    random.Random(0).shuffle(rows)
+    trained, held = split_marks(model, tmp_path / "log.jsonl", rows, "--data.validation=0.03")
+    numbers = sorted(int(mark[1:]) for mark in held)
+    assert numbers == [*range(numbers[0], numbers[-1] + 1)]
+    assert trained & held <= {f"m{numbers[0]}", f"m{numbers[-1]}"}
+    assert len(trained) >= 380
 
 
 @pytest.mark.long
 def test_a_large_log_of_two_conversations_trains_on_one(model, tmp_path, monkeypatch):
     monkeypatch.setattr(large, "TOKENIZED", 100)
-    rows = [talk(0, turns)[-4:] for turns in range(1, 200)] + [talk(50, 1), talk(50, 2)]
+    rows = [talk(0, turns) for turns in range(1, 6)] + [talk(50, 1), talk(50, 2)]
     for seed in range(4):  # Either may be drawn first.
-        trained, held = split_marks(model, tmp_path / "log.jsonl", rows, f"--data.seed={seed}")
+        options = f"--data.seed={seed}", "--data.validation=0.4"
+        trained, held = split_marks(model, tmp_path / "log.jsonl", rows, *options)
         assert trained
         assert held
         assert not trained & held
