@@ -153,6 +153,17 @@ def test_a_large_log_of_two_conversations_trains_on_one(model, tmp_path, monkeyp
         assert not trained & held
 
 
+def test_the_end_of_a_document_that_a_mix_repeats_is_held_out_once(model, tmp_path):
+    options = ["--data.pack=true", "--model.context=64"]
+    for start, weight in (1000, 1), (2000, 3):
+        (tmp_path / f"{start}.md").write_text(" ".join(f"m{start + k}" for k in range(300)))
+        options.append(f"--data.mix={tmp_path / f'{start}.md'}:{weight}")
+    _, splits, _ = marked.load(model, *options)
+    held = marked.count_held_out(splits)
+    assert {"m1299", "m2299"} <= {*held}
+    assert {*held.values()} == {1}
+
+
 def finetune(home, *words, code=0):
     return forks.done("finetune", *words, "--steps=1", *ALONE, cwd=home, code=code)
 

@@ -43,7 +43,9 @@ def hold_out_ends(
     """
     sizes = [record.size for record in records if isinstance(record.content, str)]
     least = sum(sizes) / _MANY if len(sizes) >= _MANY else 0
-    heads, tails, others = [], [], []
+    heads = []
+    tails: dict[str, Record] = {}
+    others = []
     for record in records:
         text = record.content
         if not isinstance(text, str) or len(text) < max(least, _LONG if record.place else 0):
@@ -53,8 +55,9 @@ def hold_out_ends(
         else:
             cut = find_held_out_end(text, fraction)
             heads.append(dataclasses.replace(record, content=text[:cut], unfinished=True))
-            tails.append(dataclasses.replace(record, content=text[cut:]))
-    return heads, tails, others
+            # A mix may repeat a document, whose end must count only once in the loss.
+            tails.setdefault(text, dataclasses.replace(record, content=text[cut:]))
+    return heads, [*tails.values()], others
 
 
 def split_passages(records: Sequence[Record]) -> Iterator[Record]:
