@@ -36,6 +36,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.app.config import by_name, config, plugins
+from thinwire.app.config.field import PathKind
 from thinwire.app.config.spelling import convert_values, from_text, read_text
 from thinwire.app.data import files as data_files
 from thinwire.app.data import hub
@@ -62,7 +63,12 @@ _KEYS = {
 _PLAN_KEYS = {"name", "forward", "backward", "gradients", "settings", "seeds"}
 _MOST_CASES = 10_000
 _LARGEST = 1e300
-_PLACES = ("model.path", "lora.adapter", "data.chat_template")
+#: The settings that name a file or folder to read. Plugins have a digest of their own.
+_PLACES = [
+    name
+    for name in by_name.list_path_names(PathKind.INPUT, PathKind.FIRST_INPUT)
+    if name != "plugin"
+]
 
 
 class Inputs(NamedTuple):
