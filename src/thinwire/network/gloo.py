@@ -11,30 +11,25 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import re
 import struct
 import sys
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from datetime import timedelta
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from thinwire.network.transport import ConnectionLost, Handle, Message, Transport, TransportError
+from thinwire.network.gloo_group import MIN_TIMEOUT, make_group, wait_for_work, wrap_errors
+from thinwire.network.transport import Handle, Message, Transport, TransportError
 
 _LENGTH = struct.Struct("<Q")
 #: gloo announces each message with a header of 48 bytes, and sends another before its data. Posting
 #: a receive sends one to the source.
 _GLOO_HEADER = 48
-#: gloo's shortest timeout; 0 ms means none.
-_MIN_TIMEOUT = 0.001
-#: The tag of messages that tell ranks that all of them are present.
-_MEETING_TAG = 0x7477
 #: A length that is sent apart has the number of its message from this bit on. What follows it has
 #: that number as its tag, added to one that no channel reaches, so that it can be awaited any time.
 _NUMBER_BIT, _NUMBERS, _BODY = 40, 1 << 24, 1 << 28
@@ -91,7 +86,7 @@ class GlooTransport(Transport):
         if group is None:
             if not dist.is_initialized():
                 raise ValueError("GlooTransport needs torch.distributed.init_process_group first")
-            group = _make_group(ranks or list(range(dist.get_world_size())), deadline)
+            group = make_group(ranks or list(range(dist.get_world_size())), deadline)
         self._group = group
         self.address, self.size = group.rank(), group.size()
         self._pending: deque[tuple[list[dist.Work], Message]] = deque()
@@ -107,7 +102,7 @@ class GlooTransport(Transport):
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
         into = self.room(max_bytes)
         first = into.buffer[: _LENGTH.size + (0 if self._sends_length_apart else max_bytes)]
-        with _wrap_errors(f"nothing can arrive from {source}"):
+        with wrap_errors(f"nothing can arrive from {source}"):
             work = self._group.recv([first], source, channel)
         return _GlooHandle(source, channel, max_bytes, into, work)
 
@@ -115,8 +110,8 @@ class GlooTransport(Transport):
         assert isinstance(handle, _GlooHandle)
         self._waiters[threading.current_thread()] = self._group, handle.source
         try:
-            with _wrap_errors(f"nothing arrived from {handle.source}", timeout):
-                _wait(handle.work, timeout)
+            with wrap_errors(f"nothing arrived from {handle.source}", timeout):
+                wait_for_work(handle.work, timeout)
         finally:
             del self._waiters[threading.current_thread()]
         view = handle.into.view
@@ -130,8 +125,8 @@ class GlooTransport(Transport):
             )
         if self._sends_length_apart and length:
             body = handle.into.buffer[_LENGTH.size : _LENGTH.size + length]
-            with _wrap_errors(f"nothing arrived from {handle.source}", timeout):
-                _wait(self._group.recv([body], handle.source, _BODY + number), timeout)
+            with wrap_errors(f"nothing arrived from {handle.source}", timeout):
+                wait_for_work(self._group.recv([body], handle.source, _BODY + number), timeout)
         return view[_LENGTH.size : _LENGTH.size + length]
 
     def release(self, handle: Handle) -> None:
@@ -146,7 +141,7 @@ class GlooTransport(Transport):
         if self._sends_length_apart:
             parts = {channel: content[: _LENGTH.size], _BODY + number: content[_LENGTH.size :]}
         # gloo reports completion in wait() only, so buffers are kept until flush
-        with _wrap_errors(f"a message to {target} could not be sent"):
+        with wrap_errors(f"a message to {target} could not be sent"):
             works = [self._group.send([x], target, tag) for tag, x in parts.items() if len(x)]
         self._pending.append((works, message))
 
@@ -155,9 +150,9 @@ class GlooTransport(Transport):
         end = time.monotonic() + timeout
         while self._pending:  # after a lost connection, the next call goes on with the rest
             works, message = self._pending.popleft()
-            with _wrap_errors("a message was not taken", timeout):
+            with wrap_errors("a message was not taken", timeout):
                 for work in works:
-                    _wait(work, end - time.monotonic())
+                    wait_for_work(work, end - time.monotonic())
             self.recycle(message)
 
     def drain(self, timeout: float) -> None:
@@ -190,77 +185,12 @@ def _linger(pending: Sequence[tuple[list[dist.Work], Message]]) -> None:
     with contextlib.suppress(RuntimeError):  # the receiver is gone, or will not read them
         for works, _ in pending:
             for work in works:
-                _wait(work, end - time.monotonic())
+                wait_for_work(work, end - time.monotonic())
 
 
 def _wake_waiters(waiters: Mapping[threading.Thread, tuple[Any, int]]) -> None:
     """End the waits that a failed step has left, since one that ends during the exit aborts it."""
     for thread, (group, source) in list(waiters.items()):
         with contextlib.suppress(RuntimeError):  # A timeout closes all connections of the group.
-            _wait(group.recv([torch.empty(1)], source, _UNUSED_TAG), _MIN_TIMEOUT)
+            wait_for_work(group.recv([torch.empty(1)], source, _UNUSED_TAG), MIN_TIMEOUT)
         thread.join(_WAKING_S)
-
-
-def _make_group(ranks: list[int], deadline: float) -> Any:
-    """Create a gloo group over ``ranks`` of the default one.
-
-    For a subset this does not use torch's ``new_group``: that requires every rank to take part, or
-    names the group by the number of groups that a rank is in, which may differ.
-    """
-    own_rank, end = dist.get_rank(), time.monotonic() + deadline
-    if own_rank not in ranks:
-        raise ValueError(f"rank {own_rank} is not in the group of ranks {ranks}")
-    world: Any = dist.group.WORLD
-    store = world.get_group_store()
-    name = f"thinwire/{'-'.join(map(str, ranks))}"
-    number = store.add(f"{name}/{own_rank}", 1)  # counted by each member, with the same result
-    store = dist.PrefixStore(f"{name}/{number}", store)  # type: ignore[attr-defined]
-    _meet([rank for rank in ranks if rank != own_rank], store, deadline)
-    remaining = timedelta(seconds=max(end - time.monotonic(), 1.0))
-    with _wrap_errors(f"ranks {ranks} could not be connected", deadline):
-        if len(ranks) == dist.get_world_size():
-            return dist.new_group(backend="gloo", timeout=remaining)
-        return dist.ProcessGroupGloo(store, ranks.index(own_rank), len(ranks), remaining)
-
-
-def _meet(others: Sequence[int], store: Any, deadline: float) -> None:
-    """Wait until ``others`` have called this too; raises TransportError with the rank that has not.
-
-    It uses the connections of the default group, where those of an ended process are closed, so
-    that nobody waits for it. If that group has none, as with NCCL, ranks report in the store.
-    """
-    end = time.monotonic() + deadline
-    if "cpu:gloo" not in dist.get_backend_config():
-        store.set(f"here/{dist.get_rank()}", "")
-        for other in others:
-            with _wrap_errors(f"rank {other} has not come", deadline):
-                store.wait([f"here/{other}"], timedelta(seconds=max(end - time.monotonic(), 0.001)))
-        return
-    token, works = torch.zeros(1, dtype=torch.uint8), []
-    for other in others:
-        with _wrap_errors(f"rank {other} has not come", deadline):
-            works.append((other, dist.irecv(token.clone(), other, tag=_MEETING_TAG)))
-            works.append((other, dist.isend(token, other, tag=_MEETING_TAG)))
-    for other, work in works:
-        assert work is not None
-        with _wrap_errors(f"rank {other} has not come", deadline):
-            _wait(work, end - time.monotonic())
-
-
-def _wait(work: dist.Work, timeout: float) -> None:
-    work.wait(timedelta(seconds=max(timeout, _MIN_TIMEOUT)))
-
-
-@contextlib.contextmanager
-def _wrap_errors(what: str, timeout: float = 0.0) -> Iterator[None]:
-    """Turn gloo's RuntimeError into a TransportError that begins with ``what``."""
-    try:
-        yield
-    except RuntimeError as error:
-        lines = str(error).strip().splitlines()
-        # without the location in gloo's source, and without its advice
-        text = re.sub(r"^\[[^\]]*\] ", "", lines[0] if lines else "").split(". This is")[0]
-        # gloo has no class for a timeout, so only its text tells.
-        if re.search("time(d )?out", text.lower()):  # which closes all connections of the group
-            raise TransportError(f"{what} within {timeout:g} s") from error
-        raise ConnectionLost(f"{what} (the connection is gone: {text})") from error
