@@ -308,6 +308,19 @@ def numbers(scalars: Sequence[Tensor]) -> list[float]:
 # Copies.
 
 
+def refuse_graph_capture() -> None:
+    """Raise ValueError if the current stream is being captured into a CUDA graph.
+
+    torch forbids copies to the host during a capture, and a replay would send no messages.
+    """
+    # Nothing is captured before CUDA is initialized, and asking would create a context.
+    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+        raise ValueError(
+            "thinwire communicates through the host, so its step cannot be captured in a CUDA "
+            "graph; turn CUDA graphs off (in torchtitan, set training.disable_accelerator_graphs)"
+        )
+
+
 def download(tensors: Sequence[Tensor | None]) -> tuple[list[Tensor | None], torch.Event | None]:
     """Start to copy tensors to the host.
 
