@@ -20,6 +20,7 @@ from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange_of_gradients
 from thinwire.data_parallel.synchronize import begin_alike, find_module, local
 from thinwire.network import Transport, TransportError
+from thinwire.network.gloo_group import MissingRankError
 from thinwire.network.tls.group import make_transport
 from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import LinkError
@@ -220,8 +221,13 @@ def make_peers(
     return Peers(connect(group, transport, deadline), deadline=deadline, what=what)
 
 
-def connect(group: Group, transport: Transport | None, deadline: float) -> Transport:
-    """Return ``transport``, or else a new one among the ranks of a process group."""
+def connect(
+    group: Group, transport: Transport | None, deadline: float, advice: str = ""
+) -> Transport:
+    """Return ``transport``, or else a new one among the ranks of a process group.
+
+    ``advice`` ends the LinkError if a rank has not come, but not if a connection fails.
+    """
     if not 0 < deadline < 1e9:
         raise ValueError(f"deadline={deadline} is not a positive number of seconds")
     if transport is not None:
@@ -235,7 +241,10 @@ def connect(group: Group, transport: Transport | None, deadline: float) -> Trans
     try:
         return make_transport(dist.get_process_group_ranks(group or dist.group.WORLD), deadline)
     except TransportError as error:
-        raise LinkError(f"rank {dist.get_rank()}: {error}") from error
+        message = f"rank {dist.get_rank()}: {error}"
+        if advice and isinstance(error, MissingRankError):
+            message += f"; {advice}"
+        raise LinkError(message) from error
 
 
 def flat(grad: Tensor | None, scale: float = 1.0) -> Tensor | None:

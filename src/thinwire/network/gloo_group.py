@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import time
 from collections.abc import Iterator, Sequence
@@ -12,7 +13,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from thinwire.network import interfaces
+from thinwire.network.hosts import (
+    Host,
+    are_defaults_on_one_network,
+    choose_interface,
+    describe_host,
+)
 from thinwire.network.transport import ConnectionLost, TransportError
+from thinwire.utils.environment import set_variables
 
 #: gloo's shortest timeout; 0 ms means none.
 MIN_TIMEOUT = 0.001
@@ -20,13 +29,22 @@ MIN_TIMEOUT = 0.001
 _MEETING_TAG = 0x7477
 
 
+class MissingRankError(TransportError):
+    """A rank has not come to create a group: it has ended, or it does something else."""
+
+
 def make_group(ranks: list[int], deadline: float) -> Any:
-    """Create a gloo group over ``ranks`` of the default one.
+    """Create a gloo group over ``ranks`` of the default one, in their order.
 
     For a subset this does not use torch's ``new_group``: that requires every rank to take part, or
     names the group by the number of groups that a rank is in, which may differ.
+
+    Raises:
+        MissingRankError: Another rank has not called this within ``deadline`` seconds.
+        TransportError: All ranks have come, but gloo cannot connect them.
     """
-    own_rank, end = dist.get_rank(), time.monotonic() + deadline
+    own_rank = dist.get_rank()
+    end = time.monotonic() + deadline
     if own_rank not in ranks:
         raise ValueError(f"rank {own_rank} is not in the group of ranks {ranks}")
     world: Any = dist.group.WORLD
@@ -34,36 +52,89 @@ def make_group(ranks: list[int], deadline: float) -> Any:
     name = f"thinwire/{'-'.join(map(str, ranks))}"
     number = store.add(f"{name}/{own_rank}", 1)  # counted by each member, with the same result
     store = dist.PrefixStore(f"{name}/{number}", store)  # type: ignore[attr-defined]
+    own = describe_host(_find_master(store))
+    store.set(f"host/{own_rank}", own.to_json())
     _meet([rank for rank in ranks if rank != own_rank], store, deadline)
     remaining = timedelta(seconds=max(end - time.monotonic(), 1.0))
-    with wrap_errors(f"ranks {ranks} could not be connected", deadline):
+    with set_variables(_choose_variables(own, ranks, store)), _explain_failure(ranks):
         if len(ranks) == dist.get_world_size():
-            return dist.new_group(backend="gloo", timeout=remaining)
+            return dist.new_group(ranks, remaining, backend="gloo", sort_ranks=False)
         return dist.ProcessGroupGloo(store, ranks.index(own_rank), len(ranks), remaining)
 
 
+def _find_master(store: Any) -> str | None:
+    """Return the name or address of the store's machine; None for a store such as a file."""
+    while isinstance(store, dist.PrefixStore):  # type: ignore[attr-defined]
+        store = store.underlying_store
+    return str(store.host) if isinstance(store, dist.TCPStore) else None
+
+
+def _has_gloo() -> bool:
+    """Return whether gloo has connected the default group."""
+    return "cpu:gloo" in dist.get_backend_config()
+
+
+def _choose_variables(own: Host, ranks: Sequence[int], store: Any) -> dict[str, str]:
+    """Return the environment variables with which gloo listens where ``ranks`` reach this one."""
+    if os.environ.get(interfaces.GLOO):
+        return {}
+    with wrap_errors("the other ranks' addresses could not be read", store.timeout.total_seconds()):
+        hosts = [Host.from_json(store.get(f"host/{rank}")) for rank in ranks]
+    # Host names that are known to work are kept. They may stand for a faster or safer network.
+    if _has_gloo() and all(host.default for host in hosts):
+        return {}
+    if are_defaults_on_one_network(own, hosts):
+        return {}
+    interface = choose_interface(own, hosts)
+    return {} if interface is None else {interfaces.GLOO: interface}
+
+
+@contextlib.contextmanager
+def _explain_failure(ranks: Sequence[int]) -> Iterator[None]:
+    """Turn the error of connecting ranks that have all come into one that says what to set."""
+    try:
+        yield
+    except RuntimeError as error:
+        place = os.environ.get(interfaces.GLOO) or "the address of its host's name"
+        raise TransportError(
+            f"ranks {ranks} could not be connected ({_read_reason(error)}); this rank used "
+            f"{place}; on each machine, set {interfaces.GLOO} to an interface that the others reach"
+        ) from error
+
+
 def _meet(others: Sequence[int], store: Any, deadline: float) -> None:
-    """Wait until ``others`` have called this too; raises TransportError with the rank that has not.
+    """Wait until ``others`` have called this too; raises MissingRankError for one that has not.
 
     It uses the connections of the default group, where those of an ended process are closed, so
-    that nobody waits for it. If that group has none, as with NCCL, ranks report in the store.
+    that nobody waits for it. If that group has none, as with NCCL, it waits for their hosts in the
+    store.
     """
     end = time.monotonic() + deadline
-    if "cpu:gloo" not in dist.get_backend_config():
-        store.set(f"here/{dist.get_rank()}", "")
+    if not _has_gloo():
         for other in others:
-            with wrap_errors(f"rank {other} has not come", deadline):
-                store.wait([f"here/{other}"], timedelta(seconds=max(end - time.monotonic(), 0.001)))
+            with _expect_rank(other, deadline):
+                remaining = timedelta(seconds=max(end - time.monotonic(), MIN_TIMEOUT))
+                store.wait([f"host/{other}"], remaining)
         return
     token, works = torch.zeros(1, dtype=torch.uint8), []
     for other in others:
-        with wrap_errors(f"rank {other} has not come", deadline):
+        with _expect_rank(other, deadline):
             works.append((other, dist.irecv(token.clone(), other, tag=_MEETING_TAG)))
             works.append((other, dist.isend(token, other, tag=_MEETING_TAG)))
     for other, work in works:
         assert work is not None
-        with wrap_errors(f"rank {other} has not come", deadline):
+        with _expect_rank(other, deadline):
             wait_for_work(work, end - time.monotonic())
+
+
+@contextlib.contextmanager
+def _expect_rank(rank: int, deadline: float) -> Iterator[None]:
+    """Turn an error of waiting for ``rank`` into a MissingRankError."""
+    try:
+        yield
+    except RuntimeError as error:
+        translated = _translate_error(error, f"rank {rank} has not come", deadline)
+        raise MissingRankError(str(translated)) from error
 
 
 def wait_for_work(work: dist.Work, timeout: float) -> None:
@@ -77,10 +148,21 @@ def wrap_errors(what: str, timeout: float = 0.0) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        lines = str(error).strip().splitlines()
-        # without the location in gloo's source, and without its advice
-        text = re.sub(r"^\[[^\]]*\] ", "", lines[0] if lines else "").split(". This is")[0]
-        # gloo has no class for a timeout, so only its text tells.
-        if re.search("time(d )?out", text.lower()):  # which closes all connections of the group
-            raise TransportError(f"{what} within {timeout:g} s") from error
-        raise ConnectionLost(f"{what} (the connection is gone: {text})") from error
+        raise _translate_error(error, what, timeout) from error
+
+
+def _translate_error(error: RuntimeError, what: str, timeout: float) -> TransportError:
+    reason = _read_reason(error)
+    # Neither gloo nor the store has a class for a timeout, so only the text tells.
+    if re.match("timed out waiting|wait timeout", reason.lower()):
+        return TransportError(f"{what} within {timeout:g} s")
+    # That closes all connections of the group, and later calls fail with such a reason.
+    if re.search("time(d )?out", reason.lower()):
+        return TransportError(f"{what} within {timeout:g} s ({reason})")
+    return ConnectionLost(f"{what} (the connection is gone: {reason})")
+
+
+def _read_reason(error: RuntimeError) -> str:
+    """Return the first line of an error, without locations in gloo's source and gloo's advice."""
+    line = str(error).strip().partition("\n")[0]
+    return re.sub(r"\[[^\]]*\.(cc|cpp|h):\d+\] ", "", line).split(". This is")[0]

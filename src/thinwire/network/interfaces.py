@@ -10,6 +10,7 @@ import contextlib
 import ipaddress
 import socket
 from pathlib import Path
+from typing import Any
 
 GLOO = "GLOO_SOCKET_IFNAME"
 LOOPBACK = "127.0.0.1"
@@ -21,6 +22,22 @@ _DISCARD = 9  # a port number that getaddrinfo needs; nothing is sent
 
 def addresses() -> list[tuple[str, str]]:
     """Return (interface, IP address), those of IPv4 first; empty if the system doesn't tell."""
+    return [(name, address) for name, address, _ in _list_entries()]
+
+
+def map_networks() -> dict[str, ipaddress.IPv4Network | ipaddress.IPv6Network]:
+    """Return the local network of each address of this machine that has a netmask."""
+    networks = {}
+    for _, address, entry in _list_entries():
+        if entry.netmask:
+            # ipaddress takes the netmasks of IPv6 only as a number of bits.
+            bits = int(ipaddress.ip_address(entry.netmask)).bit_count()
+            networks[address] = ipaddress.ip_network((address, bits), strict=False)
+    return networks
+
+
+def _list_entries() -> list[tuple[str, str, Any]]:
+    """Return the interface, the IP address and psutil's entry for each address of this machine."""
     import psutil  # which a relay can do without
 
     try:
@@ -28,7 +45,7 @@ def addresses() -> list[tuple[str, str]]:
     except OSError:
         return []
     return [
-        (name, entry.address.partition("%")[0])  # a link-local address names its interface
+        (name, entry.address.partition("%")[0], entry)  # a link-local address names its interface
         for family in (socket.AF_INET, socket.AF_INET6)
         for name in entries
         for entry in entries[name]

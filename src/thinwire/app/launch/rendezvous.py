@@ -12,7 +12,6 @@ import contextlib
 import datetime
 import functools
 import hashlib
-import ipaddress
 import json
 import math
 import os
@@ -28,6 +27,7 @@ from torch.distributed.rendezvous import rendezvous
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch.agent import versions
 from thinwire.network import interfaces
+from thinwire.network.hosts import Host, choose_interface, describe_host
 from thinwire.utils.background import Background
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import printable
@@ -39,7 +39,7 @@ _POLL_S = 0.1
 _QUIET_S = 5.0  # of waiting, after which the user is told who is waited for
 _PATIENCE_S = 60.0  # for the other ranks, which are to be told why this one ends
 _DELIVERY_S = 1.0
-_MAX_BYTES = 2000  # bytes that are read of another rank's address or failure
+_MAX_BYTES = 2000  # bytes that are read of another rank's failure
 
 
 @functools.cache
@@ -146,15 +146,10 @@ class Rendezvous:
             LinkError: Another rank has ended for another reason, or does not come.
         """
         self.meet(timeout.total_seconds())
-        address = interfaces.address_towards(os.environ["MASTER_ADDR"])
-        if address is not None and ipaddress.ip_address(address).is_loopback:
-            # This is the master's machine, so only the others' addresses show the way to them.
-            address = None
-        self.wait_for_all("address", address or "", timeout.total_seconds())
-        for rank in range(self.world_size):
-            if address is None:
-                address = self._local_address_for(rank)
-        name = None if address is None else interfaces.find_interface(address)
+        own = describe_host(os.environ["MASTER_ADDR"])
+        self.wait_for_all("address", own.to_json(), timeout.total_seconds())
+        stored = self._store.multi_get([f"address/{rank}" for rank in range(self.world_size)])
+        name = choose_interface(own, [Host.from_json(data) for data in stored])
         if name is not None:  # gloo has to listen where the other machines reach this one.
             os.environ.setdefault(interfaces.GLOO, name)
         self._joined = True
@@ -166,14 +161,6 @@ class Rendezvous:
         while not joining.ended(_POLL_S):
             self._check_peers()
         joining.result()
-
-    def _local_address_for(self, rank: int) -> str | None:
-        """Return this machine's address on the route to a rank, if that rank has stored its own."""
-        try:
-            address = ipaddress.ip_address(self._store.get(f"address/{rank}")[:_MAX_BYTES].decode())
-        except ValueError:
-            return None
-        return interfaces.address_towards(str(address))
 
     def _read_tokens(self) -> list[bytes]:
         return self.job_store.multi_get([f"token/{rank}" for rank in range(self.world_size)])
