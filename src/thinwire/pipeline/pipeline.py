@@ -927,8 +927,9 @@ class Pipeline:
         """Pass the plan to the edges, then to the stages, the last one first."""
         self._cache_trimmer.begin_step()
         for end in self._ends:
-            forward = end.incoming.place.direction == Direction.FORWARD
-            end.begin_step(plan, receives=plan.train or forward, sends=plan.train or not forward)
+            for link in end.links:
+                if plan.train or link.direction == Direction.FORWARD:  # Else there's no gradient.
+                    link.begin_step(plan)
         local: dict[int, PipelineStage] = {}
         for stage in sorted(self.stages, key=lambda s: s.stage_index, reverse=True):
             stage.begin_step(plan, local.get(stage.stage_index + 1))

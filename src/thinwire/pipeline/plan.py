@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from thinwire.codecs import Codec, codec
 from thinwire.codecs.topk import TopK
 from thinwire.data_parallel.exchanges import Exchange, exchange
-from thinwire.schemes import Scheme, Value, scheme
+from thinwire.schemes import Scheme, scheme
 from thinwire.schemes.base import STEADY_VISIT
 from thinwire.utils.compatibility import internal, renamed
 from thinwire.utils.errors import SpecError
@@ -132,7 +132,7 @@ class Plan:
 
 def _check_pair(forward: Scheme, backward: Scheme) -> None:
     """Raise SpecError if one link needs information that the other does not have."""
-    if forward.by_activations and not isinstance(forward, Value):  # a codec can do without
+    if forward.by_activations:
         raise SpecError(
             f"{forward}: by=activation predicts gradients, not activations; use it backward"
         )

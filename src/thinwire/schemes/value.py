@@ -13,7 +13,6 @@ from torch import Tensor
 
 from thinwire.codecs import Codec
 from thinwire.codecs.topk import TopK
-from thinwire.codecs.valid import valid_values
 from thinwire.frame import Kind, Section, entry
 from thinwire.native import Bound
 from thinwire.schemes.base import (
@@ -59,10 +58,6 @@ class Value(Scheme):
     @property
     def sparse(self) -> bool:
         return self.codec.sparse
-
-    @property
-    def by_activations(self) -> bool:
-        return self.codec.weighs_sinks
 
     @property
     def provides_activations(self) -> bool:
@@ -153,18 +148,16 @@ class _FastValue(FastMessage):
 class ValueSender(_ValueEnd, Sender):
     """The stateless sending end."""
 
+    #: The result of ``for_activations`` for the next gradient, if its link has one.
+    weighted_codec: Codec | None = None
+
     def encode(
         self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None
     ) -> list[Section]:
         if self.dense:
             self._keep(microbatch, x)
             return [self.as_it_is(x, microbatch, visit, out)]
-        coder = self._codec.for_shape(x.shape)
-        if self.activations is not None and visit.values:
-            activations = self.activations.transmitted(microbatch, math.prod(x.shape[1:]))
-            if activations is not None and activations.numel() == x.numel():
-                sizes = list(visit.lengths) if visit.padded else None
-                coder = coder.for_activations(valid_values(activations, sizes))
+        coder = self.weighted_codec or self._codec.for_shape(x.shape)
         payload = coder.encode(x, len(visit.lengths), visit.valid, visit.seeds, out)
         section = Section(Kind.VALUE, self._name, x.dtype, tuple(x.shape), payload)
         self.note_support(self._codec, section, microbatch, visit)
@@ -177,8 +170,6 @@ class ValueSender(_ValueEnd, Sender):
 
 class ValueReceiver(_ValueEnd, Receiver):
     """The stateless receiving end."""
-
-    reads_activations = False
 
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
         rows = len(visit.lengths)

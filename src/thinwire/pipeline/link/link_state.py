@@ -1,4 +1,4 @@
-"""The common part of both ends of a directed link: its state, and the plan of a step."""
+"""The common part of both ends of a planned link: the plan of a step, and the sizes of frames."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import dataclasses
 import functools
 import hashlib
 import math
-import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,14 +18,13 @@ from thinwire import frame
 from thinwire.counters import Timers
 from thinwire.frame import Direction, Place
 from thinwire.network import Transport
+from thinwire.pipeline.edge import Coder
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.probing import ProbePass, TensorPlace
 from thinwire.schemes import FastMessage, Receiver, Scheme, Sender, Value, Visit
 from thinwire.schemes.base import RAW, limit_cache
 from thinwire.schemes.delta import FIRST_VISIT
-from thinwire.schemes.prediction import FrozenExpectations
 from thinwire.store.references import DIGEST_BUCKETS, ReferenceStore
-from thinwire.utils.compatibility import link_names
 from thinwire.utils.errors import LinkError
 
 #: Every posted receive must have room for a frame that says why the sender aborts.
@@ -45,13 +43,13 @@ class Names:
     there: str
 
 
-class LinkEnd(ABC):
+class LinkEnd(Coder, ABC):
     """The common part of both ends of a directed link.
 
     ``device``: where it codes and keeps its state, which need not be where the stage computes.
     """
 
-    role: ClassVar[str]
+    plans_steps = True
 
     def __init__(
         self,
@@ -65,22 +63,27 @@ class LinkEnd(ABC):
         names: Names,
         device: torch.device,
     ) -> None:
-        self.transport, self.peer, self.place, self.channel = transport, peer, place, channel
-        self.scheme, self.boundaries = scheme, list(boundaries)
-        self.timers, self.names, self.device = timers, names, device
-        #: Held while a message is coded. The two links of an edge share it, and some state.
-        self.codec_lock = threading.Lock()
+        super().__init__(scheme, place.edge, place.direction, transport.bytes_a_message, timers)
+        self.transport = transport
+        self.peer = peer
+        self.place = place
+        self.channel = channel
+        self.boundaries = list(boundaries)
+        self.names = names
+        self.device = device
         self.plan = StepPlan(0, False, ())
         #: Micro-batches of the step that are not sent, as the receiver still has their values.
         self.skipped_microbatches: frozenset[int] = frozenset()
         #: Whether the step's messages are worth coding in threads even for a stage on the CPU.
         self.has_large_messages = False
-        self.states: Mapping[int, Sender | Receiver] = {}
         #: Whether the context of an evaluation has all tensors that the scheme needs.
         self._has_context = False
         self._visits: dict[tuple[int, int, tuple[int, ...]], Visit] = {}
         self._max_sizes: dict[tuple[Any, ...], int] = {}
         self.tensor_kind = "activation" if place.direction == Direction.FORWARD else "gradient"
+        for boundary in self.boundaries:
+            if boundary.coded and self.travels(boundary):
+                self.states[boundary.index] = self.make_state(self.get_scheme(boundary.index))
 
     @functools.cached_property
     def _own_schemes(self) -> dict[int, Scheme]:
@@ -89,15 +92,7 @@ class LinkEnd(ABC):
         return {index: scheme for index, scheme in schemes.items() if scheme is not None}
 
     def get_scheme(self, index: int) -> Scheme:
-        """Return the scheme with which a boundary tensor is sent in training."""
         return self._own_schemes.get(index, self.scheme)
-
-    def make_state(self, scheme: Scheme) -> Any:
-        """Return a new sender or receiver of ``scheme``, whichever this end of the link is."""
-        end: object = scheme.sender() if self.role == "sender" else scheme.receiver()
-        if not isinstance(end, Sender | Receiver):  # A plugin may return a proxy.
-            link_names(type(end), Sender)
-        return end
 
     @functools.cached_property
     def stores(self) -> dict[int, ReferenceStore]:
@@ -187,23 +182,10 @@ class LinkEnd(ABC):
             state.end_step()
         self.add_cpu_time(time.thread_time() - start)
 
-    def set_scheme(self, scheme: Scheme) -> None:
-        """Change the scheme, from the next step on, and keep the references of samples.
-
-        Raises ValueError if the new scheme stores something else.
-        """
-        if scheme == self.scheme:
-            return
-        if not scheme.follows(self.scheme):
-            raise ValueError(f"a link can't change from {self.scheme} to {scheme} during a run")
-        self.scheme = scheme
+    def forget_derived(self) -> None:
         self._max_sizes.clear()
         for derived in ("_keeps_no_scale", "by_slot", "_evaluated", "_own_schemes"):
             self.__dict__.pop(derived, None)
-        for index, state in self.states.items():
-            fresh = self.make_state(self.get_scheme(index))
-            fresh.inherit_state(state)
-            self.states = {**self.states, index: fresh}
 
     @abstractmethod
     def add_cpu_time(self, seconds: float) -> None:
@@ -342,20 +324,9 @@ class LinkEnd(ABC):
     def _evaluated(self) -> Scheme:
         return self.scheme.evaluated()
 
-    def state_for(self, boundary: Boundary, microbatch: int, visit: Visit) -> tuple[Any, int]:
-        """Return the scheme's end for a micro-batch's tensor, and the micro-batch's number there.
-
-        In evaluation it is a new one, with the current predictions, for a single message.
-        """
-        state = self.states[boundary.index]
-        if self.plan.train:
-            return state, microbatch
-        end = self.make_state(self.active_scheme(boundary))
-        if end.learned is None or state.learned is None:
-            return end, microbatch
-        end.learned = FrozenExpectations(state.learned)
-        end.begin_step([visit])
-        return end, 0
+    def get_evaluation_scheme(self, boundary: Boundary) -> Scheme | None:
+        """Return a tensor's scheme if this step is an evaluation, and otherwise None."""
+        return None if self.plan.train else self.active_scheme(boundary)
 
     def max_bytes(self, microbatch: int) -> int:
         """Return the maximum size of a micro-batch's message."""

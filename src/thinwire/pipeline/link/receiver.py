@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import threading
 import time
 from concurrent import futures
 from typing import Any
@@ -25,11 +24,11 @@ from thinwire import frame, native
 from thinwire.codecs.base import saturated
 from thinwire.frame import Direction, Kind, Section
 from thinwire.network import Handle, TransportError
+from thinwire.pipeline.edge import Decoder
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
-from thinwire.pipeline.link.returned import fault_of_tensor
-from thinwire.schemes import FastMessage, Receiver, Sender, Value, Visit
+from thinwire.schemes import FastMessage, Value, Visit
 from thinwire.schemes.base import RAW
 from thinwire.utils.errors import FrameError
 
@@ -37,18 +36,11 @@ from thinwire.utils.errors import FrameError
 _LONGEST_PASS_S = 3600.0
 
 
-class LinkReceiver(LinkEnd):
+class LinkReceiver(LinkEnd, Decoder):
     """The receiving end of one directed link."""
-
-    role = "receiver"
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.states: dict[int, Receiver] = {
-            b.index: self.make_state(self.get_scheme(b.index))
-            for b in self.boundaries
-            if b.coded and self.travels(b)
-        }
         self.window = 1
         self.deadline = 60.0
         self._handles: dict[int, Handle] = {}
@@ -57,8 +49,6 @@ class LinkReceiver(LinkEnd):
         self.decodes_ahead = False
         self._ahead: dict[int, futures.Future[list[Tensor | None]]] = {}
         self._prepared: dict[int, tuple[FastMessage, bytes, Tensor]] = {}
-        #: The ends that have sent the tensors whose gradients arrive here.
-        self.listeners: dict[int, Sender] = {}
 
     def begin_step(self, plan: StepPlan) -> None:
         """Start a step like the sender, and post the first ``window`` receives."""
@@ -137,8 +127,9 @@ class LinkReceiver(LinkEnd):
                 for boundary, x in zip(self.boundaries, tensors, strict=True):
                     if x is None or boundary.is_unarranged(x.shape):
                         continue
-                    if boundary.index in self.listeners:
-                        self.listeners[boundary.index].observe_gradient(microbatch, x)
+                    if self.plan.train and boundary.coded and boundary.requires_grad:
+                        visit = self.visit(boundary, microbatch, tuple(x.shape))
+                        self.listener(boundary.index, microbatch, x, visit)
                     if boundary.coded and self.probe is not None:
                         self.probe.keep_activation(self.locate_tensor(boundary), microbatch, x)
         except (FrameError, ValueError) as error:
@@ -150,19 +141,12 @@ class LinkReceiver(LinkEnd):
     def _decode_ahead(self, microbatch: int) -> None:
         """Wait for a message and decode it in a thread, while the stage computes."""
         handle = self._handles[microbatch]
-        result = self._ahead[microbatch] = futures.Future()
-        is_inference = torch.is_inference_mode_enabled()
 
-        def decode() -> None:
-            try:
-                data = self._wait_for(microbatch, handle, self.deadline + _LONGEST_PASS_S)
-                with torch.inference_mode(is_inference), torch.no_grad():
-                    result.set_result(self._decode_message(microbatch, data))
-            except Exception as error:  # noqa: BLE001  raised again in the thread that trains
-                result.set_exception(error)
+        def decode() -> list[Tensor | None]:
+            data = self._wait_for(microbatch, handle, self.deadline + _LONGEST_PASS_S)
+            return self._decode_message(microbatch, data)
 
-        # An executor's thread would keep a process that has failed from ending.
-        threading.Thread(target=decode, name="thinwire-receiver", daemon=True).start()
+        self._ahead[microbatch] = self.decode_in_thread(decode)
 
     def _post_ahead(self, channel: int) -> None:
         with contextlib.suppress(TransportError):  # the next wait tells why the other rank is gone
@@ -174,7 +158,7 @@ class LinkReceiver(LinkEnd):
         shape = self.plan.max_shape(boundary, microbatch)
         visit = self.visit(boundary, microbatch, shape)
         with self.codec_lock:
-            x = self.states[boundary.index].recall(visit, shape, boundary.dtype)
+            x: Tensor = self.states[boundary.index].recall(visit, shape, boundary.dtype)
         self.timers.decode_s += time.thread_time() - start
         return x.to(self.device)
 
@@ -233,17 +217,14 @@ class LinkReceiver(LinkEnd):
             if len(sections) != 1 or head.codec != "raw" or head.kind != Kind.VALUE:
                 raise FrameError(f"boundary tensor {boundary.index} should travel as it is")
             return RAW.decode(head.payload, shape, head.dtype).to(boundary.dtype)
-        visit, scheme = self.visit(boundary, microbatch, shape), self.active_scheme(boundary)
+        visit = self.visit(boundary, microbatch, shape)
         probe = self.probe
         earlier = probe.find_earlier(self.locate_tensor(boundary), microbatch) if probe else None
         if earlier is not None and earlier.shape == shape and head.codec == str(DIFFERENCE):
             difference = DIFFERENCE.receiver().decode(sections, microbatch, visit)
             return (earlier.to(difference) + difference).to(boundary.dtype)
-        state, number = self.state_for(boundary, microbatch, visit)
-        y: Tensor = state.decode(sections, number, visit)
-        fault = fault_of_tensor(y, shape)
-        if fault is not None:
-            raise ValueError(f"scheme {scheme}: {fault}")
+        evaluation = self.get_evaluation_scheme(boundary)
+        y = self.decode(sections, boundary.index, microbatch, visit, evaluation)
         if self.scaled_by is not None:
             y = saturated(y.to(torch.float32) * self.scaled_by, boundary.dtype)
         return y.to(boundary.dtype)

@@ -8,10 +8,10 @@ stage on the CPU.
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import operator
-import threading
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -20,17 +20,17 @@ import torch
 from torch import Tensor
 
 from thinwire import frame, native
-from thinwire.counters import LinkCounters, Tally, add_gains
+from thinwire.counters import Tally, add_gains
 from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Message, TransportError
 from thinwire.network.transport import Content, Parts
+from thinwire.pipeline.edge import Encoder
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
-from thinwire.pipeline.link.returned import fault_of_sections
 from thinwire.pipeline.tensors import has_masked_values, is_mask
-from thinwire.schemes import FastMessage, Scheme, Sender, Value, Visit
+from thinwire.schemes import FastMessage, Scheme, Value, Visit
 from thinwire.schemes.base import RAW, check_finite
 from thinwire.schemes.mask import MaskEnd
 from thinwire.utils import devices
@@ -59,64 +59,16 @@ class _Draft:
         self.payload = native.address(self.hashed, head_nbytes)
 
 
-class _DeferredMessage:
-    """A micro-batch that is being copied to the host, to be encoded by the sender thread.
-
-    It gives the transport both the message and the event to wait for.
-    """
-
-    def __init__(self, link: LinkSender, microbatch: int, tensors: Sequence[Tensor | None]) -> None:
-        self._link, self._microbatch = link, microbatch
-        self._tensors, self._copied = devices.download(tensors)
-        self._is_inference = torch.is_inference_mode_enabled()
-        self.encoded = threading.Event()
-
-    def synchronize(self) -> None:
-        """Do nothing: ``encode`` waits for the copy, so that it can report a failed one."""
-
-    def encode(self) -> Any:
-        """Encode the message or, after an error, build the frame that reports it."""
-        link, tensors, self._tensors = self._link, self._tensors, []
-        try:
-            if link.thread_error is None:
-                if self._copied is not None:
-                    self._copied.synchronize()
-                with torch.inference_mode(self._is_inference), torch.no_grad():
-                    return link.encode_message(self._microbatch, tensors)[0]
-        except Exception as error:  # noqa: BLE001  raised again in the thread that trains
-            link.thread_error = error
-        finally:
-            self.encoded.set()
-        reason = get_reason(link.thread_error, link.transport.address)
-        return link.build_abort_frame(self._microbatch, *reason)
-
-
-class LinkSender(LinkEnd):
+class LinkSender(LinkEnd, Encoder):
     """The sending end of one directed link."""
-
-    role = "sender"
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.states: dict[int, Sender] = {
-            b.index: self.make_state(self.get_scheme(b.index))
-            for b in self.boundaries
-            if b.coded and self.travels(b)
-        }
-        self.counters = LinkCounters(
-            self.place.edge,
-            self.place.direction.name.lower(),
-            str(self.scheme),
-            overhead=self.transport.bytes_a_message,
-            value_bytes=_mean_value_bytes([b for b in self.boundaries if self.travels(b)]),
-        )
+        self.counters.value_bytes = _mean_value_bytes(list(filter(self.travels, self.boundaries)))
         self._unsent: set[int] = set()
         self._has_warned = False
         self._has_warned_of_mask = False
         self._drafts: dict[int, _Draft] = {}
-        self._pending: _DeferredMessage | None = None
-        #: The exception that the sender thread has raised while encoding.
-        self.thread_error: Exception | None = None
         #: Where the first non-finite gradient of this step occurred.
         self.nonfinite_at = ""
         #: Whether an activation that can't be coded is replaced by zeros, instead of an error.
@@ -160,24 +112,29 @@ class LinkSender(LinkEnd):
         if not (needs_copy or self.has_large_messages):
             self.wait_for_encoding()
             message, ready = self.encode_message(microbatch, tensors)
-        elif self.transport.in_process:  # its receiver is next in this thread anyway
-            message, ready = _DeferredMessage(self, microbatch, tensors).encode(), None
         else:
-            ready = self._pending = _DeferredMessage(self, microbatch, tensors)
+            ready = self.defer(
+                tensors,
+                lambda copies: self.encode_message(microbatch, copies)[0],
+                functools.partial(self._report_error, microbatch),
+            )
             message = ready.encode
+            if self.transport.in_process:  # its receiver is next in this thread anyway
+                message, ready = ready.encode(), None
         try:
             self.transport.send(self.peer, self.get_channel(microbatch), message, ready)
         except TransportError as error:
             raise self.error(microbatch, "to", error) from error
         self._unsent.discard(microbatch)
 
-    def wait_for_encoding(self) -> None:
-        """Wait until the sender thread has encoded all that was sent, and raise its error."""
-        if self._pending is not None:
-            self._pending.encoded.wait()
-            self._pending = None
-        if self.thread_error is not None:
-            raise self.thread_error
+    def _report_error(self, microbatch: int, error: Exception) -> Parts:
+        return self.build_abort_frame(microbatch, *get_reason(error, self.transport.address))
+
+    def describe_message(self, index: int, microbatch: int) -> str:
+        return (
+            f"{self.names.here}: scheme {self.active_scheme(self.boundaries[index])}, "
+            f"{self.tensor_kind} of micro-batch {microbatch}, step {self.plan.step}"
+        )
 
     def encode_message(self, microbatch: int, tensors: Sequence[Tensor | None]) -> tuple[Any, Any]:
         """Return a micro-batch's message, and the device event after which it is complete."""
@@ -369,21 +326,18 @@ class LinkSender(LinkEnd):
         if earlier is not None:
             difference = x.float() - earlier.to(x.device)
             return DIFFERENCE.sender().encode(difference, microbatch, visit, out)
-        state, number = self.state_for(boundary, microbatch, visit)
-        if probe is not None:  # An evaluation has a new end for each message.
-            state.measuring = True
         if self.scaled_by is not None:
             x = x.to(torch.float32) / self.scaled_by
-        sections: list[Section] = state.encode(x, number, visit, out)
-        if state.activations is not None:  # The next message reuses these pages of memory.
-            state.activations.release_transmitted(microbatch)
-        max_bytes = self.payload_limit(boundary, self.plan.max_shape(boundary, microbatch))
-        fault = fault_of_sections(sections, x.shape, max_bytes)
-        if fault is not None:
-            raise ValueError(
-                f"{self.names.here}: scheme {scheme}, {self.tensor_kind} of micro-batch "
-                f"{microbatch}, step {self.plan.step}: {fault}"
-            )
+        sections, state = self.encode(
+            x,
+            boundary.index,
+            microbatch,
+            visit,
+            self.get_evaluation_scheme(boundary),
+            out,
+            self.payload_limit(boundary, self.plan.max_shape(boundary, microbatch)),
+            measures=probe is not None,
+        )
         # If nothing is kept, the second pass sends exact values.
         if probe is not None and scheme != _EXACT and state.sent is not None:
             kept = state.sent.reshape(x.shape) if probe.of_links else x

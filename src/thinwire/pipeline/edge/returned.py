@@ -16,10 +16,10 @@ from thinwire.frame import MAX_SECTIONS, Kind, Section
 _KINDS = frozenset(Kind) - {Kind.ABSENT, Kind.NONFINITE, Kind.CONTROL, Kind.ABORT}
 
 
-def fault_of_sections(sections: object, shape: Sequence[int], most: int) -> str | None:
+def fault_of_sections(sections: object, shape: Sequence[int], most: int | None) -> str | None:
     """Return an error message for the sections of a tensor of ``shape``; None if they are valid.
 
-    ``most``: the payload bytes that the scheme has declared.
+    ``most``: the payload bytes that the scheme has declared, if the receiver relies on that.
     """
     if not isinstance(sections, list) or not all(isinstance(s, Section) for s in sections):
         return f"its sender returned {type(sections).__name__}, not a list of sections"
@@ -45,7 +45,7 @@ def fault_of_sections(sections: object, shape: Sequence[int], most: int) -> str 
     if versions > shape[0]:
         return f"its sender returned {versions} versions of {shape[0]} rows"
     total = sum(section.payload.numel() for section in sections)
-    if total > most:
+    if most is not None and total > most:
         return f"its sender returned {total} payload bytes; by its row_nbytes at most {most}"
     return None
 
