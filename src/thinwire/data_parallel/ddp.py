@@ -29,6 +29,7 @@ from thinwire.data_parallel.reducer import DEFAULT, check_seed, flat, make_peers
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.network import Transport
 from thinwire.utils.compatibility import Internal, internal
+from thinwire.utils.devices import refuse_graph_capture
 
 
 class CompressedDDP(Averages):
@@ -70,6 +71,7 @@ class CompressedDDP(Averages):
 
     def hook(self, bucket: GradBucket) -> Future[Tensor]:
         """Average a bucket; torch calls this for each, in order."""
+        refuse_graph_capture()
         if self._failed is not None:
             raise RuntimeError(
                 f"an earlier step failed, and its gradients are lost: {self._failed}"

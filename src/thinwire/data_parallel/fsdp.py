@@ -30,6 +30,7 @@ from thinwire.data_parallel.shards import Shards
 from thinwire.network import Transport
 from thinwire.utils._torch_internals import replace_fsdp_all_reduce
 from thinwire.utils.compatibility import Internal, internal, renamed
+from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import SpecError
 
 
@@ -106,6 +107,7 @@ class CompressedFSDP:
 
     def _begin_reduction(self, among: str, number: int) -> None:
         """Count a reduction of module ``number``; a repeated one begins another backward pass."""
+        refuse_graph_capture()
         if not self._done or (among, number) in self._done:
             self.settle()
             self._finite = True
@@ -247,6 +249,7 @@ class _AllGather(_Allocates):
         group: dist.ProcessGroup,
         async_op: bool = False,
     ) -> dist.Work | None:
+        refuse_graph_capture()
         peers = self._state.peers
         _check_group(peers, group)
         with peers.shared():

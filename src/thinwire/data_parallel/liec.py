@@ -74,6 +74,7 @@ class LiecReducer(GradientReducer):
         return [scale / (rate or 1.0) for rate in self._rates()]
 
     def average_gradients(self, scale: float, message: Any) -> Averaged:
+        devices.refuse_graph_capture()
         # A DTensor's norm covers all its shards, which must be clipped alike.
         gradients = [
             p.grad if isinstance(p.grad, DTensor) else flat(p.grad) for p in self.trained_parameters
@@ -99,6 +100,7 @@ class LiecReducer(GradientReducer):
         return averaged._replace(finite=finite, messages=list(messages))
 
     def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
+        devices.refuse_graph_capture()
         if self.averager.steps % self.exchange.every and not last:
             return False
         self.skipped = not self.unite()
@@ -108,6 +110,7 @@ class LiecReducer(GradientReducer):
     def unite(self) -> bool:
         """Average the models (collective); returns False, with nothing changed, if a value is not
         finite."""
+        devices.refuse_graph_capture()
         began = time.perf_counter()
         with self.peers.shared():
             finite = average_buffers(self.peers, self._apart())

@@ -51,6 +51,7 @@ from thinwire.data_parallel.synchronize import average_buffers, broadcast, say_b
 from thinwire.network import Transport
 from thinwire.utils.background import Background
 from thinwire.utils.compatibility import Internal, internal
+from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import SpecError
 
 _END_S = 2.0  # for an exchange in the background, once the run ends
@@ -296,6 +297,7 @@ class LocalSteps(Averages):
             Whether an exchange was completed in this call. With ``overlap``, this is the call that
             applies the result, not the one that starts the exchange.
         """
+        refuse_graph_capture()  # also between exchanges, since a replay would count no step
         self.steps_taken += 1
         self._since += 1
         self._samples += samples
@@ -403,6 +405,7 @@ class LocalSteps(Averages):
         self._underway = Background(exchange)
 
     def wait(self) -> None:
+        refuse_graph_capture()
         if self._underway is None:
             return
         began = time.perf_counter()

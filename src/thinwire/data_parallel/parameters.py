@@ -19,6 +19,7 @@ from thinwire.data_parallel.group import ReplicaGroup
 from thinwire.data_parallel.reducer import Group, Params, check_seed, connect, flat, put, to_model
 from thinwire.data_parallel.synchronize import begin_alike, local
 from thinwire.network import Transport
+from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import SpecError
 
 
@@ -70,6 +71,7 @@ class ParameterExchange(Averages):
 
     @torch.no_grad()
     def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
+        refuse_graph_capture()
         with self.peers.shared():
             averaged = self.averager.average(lambda n: flat(self._parameters[n]))
             self.skipped = not averaged.finite
@@ -98,6 +100,7 @@ class StepAgreement:
 
     def average(self, scale: float, told: Any) -> list[Any]:
         """Return what each replica has ``told``, in rank order; gradients stay as they are."""
+        refuse_graph_capture()
         gradients = (flat(parameter.grad) for parameter in self._parameters)
         finite = are_finite(g for g in gradients if g is not None)
 

@@ -36,6 +36,7 @@ from thinwire.data_parallel.pca_block import (
 from thinwire.data_parallel.pca_online import OnlineIteration, join_batches
 from thinwire.data_parallel.reducer import Group, check_seed, make_peers
 from thinwire.network import Transport
+from thinwire.utils.devices import refuse_graph_capture
 
 METHODS = ("full", "minibatch", "variance-reduced")
 _SPARE = 2  # columns beyond those that are asked for
@@ -119,6 +120,7 @@ def pca(
         stream = (torch.randn(1000, 50) * torch.linspace(1, 3, 50) for _ in range(100))
         print(tw.pca(stream, 3).variances)
     """
+    refuse_graph_capture()
     if isinstance(data, Iterator | DataLoader | IterableDataset):
         _check_options(method, momentum, batch, tol, max_passes)
         if group is not None or transport is not None:

@@ -23,6 +23,7 @@ from thinwire.network import Transport, TransportError
 from thinwire.network.gloo_group import MissingRankError
 from thinwire.network.tls.group import make_transport
 from thinwire.utils.compatibility import Internal, internal
+from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import LinkError
 
 #: For gradients. No error feedback: the errors that it returns later would inflate Adam's variance.
@@ -151,6 +152,7 @@ class GradientReducer(Averages):
 
     @internal
     def average_gradients(self, scale: float, message: Any) -> Averaged:
+        refuse_graph_capture()
         if not 0 < scale < float("inf"):
             raise ValueError(f"scale={scale}: a loss is multiplied by a positive number")
         gradients, scales = [p.grad for p in self.trained_parameters], self.gradient_scales(scale)

@@ -27,6 +27,7 @@ from thinwire.data_parallel.exchanges.peers import Round
 from thinwire.data_parallel.reducer import make_peers
 from thinwire.frame import Kind, Section
 from thinwire.network import MemoryTransport, Transport
+from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import LinkError, NonFiniteError, SpecError
 
 #: The bytes of a message that is expected without notice, at first, and of the largest one.
@@ -140,6 +141,7 @@ class Collective:
         Returns:
             A section whose payload is on the CPU.
         """
+        refuse_graph_capture()
         began, seed = time.thread_time(), make_seed(self._seed, self._encoded) >> 1
         self._encoded += 1
         if x.nbytes < self.min_bytes or not (x.is_floating_point() or coder.name == "raw"):
@@ -179,6 +181,7 @@ class Collective:
             ValueError: On all ranks, if any rank passes a ``fault``, or if ``kind``, ``coder`` or
                 ``shape`` differs between ranks. The ranks may continue with the next call.
         """
+        refuse_graph_capture()
         self.peers.counters = self.counter(kind, coder)
         coding = str(coder) if shape is None else f"{coder} of shape {tuple(shape)}"
         note = _json_section([kind, coding, needs_grad, fault[:1000]])

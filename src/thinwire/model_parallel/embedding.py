@@ -18,6 +18,7 @@ from thinwire.data_parallel.reducer import check_seed
 from thinwire.model_parallel import adaption
 from thinwire.model_parallel.collective import Collective, stateless
 from thinwire.model_parallel.routing import Route
+from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.spec import nearest
 
 _LOSSLESS = codec("raw:zstd")
@@ -171,6 +172,7 @@ class ShardedEmbedding(nn.Module):
             ValueError: On all ranks, if the ids of any rank are invalid. If an id is out of range,
                 the message names the table.
         """
+        refuse_graph_capture()
         try:
             wanted = self._check_ids(ids)
         except ValueError as error:

@@ -18,6 +18,7 @@ from torch.autograd.function import once_differentiable
 from thinwire.codecs import Codec
 from thinwire.codecs.bound import ErrorBound
 from thinwire.model_parallel.collective import Collective, stateless
+from thinwire.utils.devices import refuse_graph_capture
 
 
 def all_to_all(
@@ -112,6 +113,7 @@ class Route:
 
         ``factors`` widen the error bound of each whole.
         """
+        refuse_graph_capture()
         collective, ranks = self.collective, range(self.collective.size)
         coders = [
             self.forward.over(parts, factor)

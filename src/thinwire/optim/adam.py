@@ -28,6 +28,7 @@ from thinwire.data_parallel.reducer import FEEDBACK, check_seed, flat, make_peer
 from thinwire.data_parallel.synchronize import begin_alike, find_module
 from thinwire.network import Transport
 from thinwire.optim.registry import register_optimizer
+from thinwire.utils.devices import refuse_graph_capture
 
 #: The smallest frozen variance, relative to its tensor's mean. Without it, the coding errors of
 #: values that had almost no gradient in the warm-up would be divided by almost zero.
@@ -154,6 +155,7 @@ class QuantizedAdam(Optimizer):
         Raises:
             ValueError: If a parameter is frozen on this rank but not on all others.
         """
+        refuse_graph_capture()
         loss = None
         if closure is not None:
             with torch.enable_grad():

@@ -112,6 +112,7 @@ class HALP(Optimizer):
         same random numbers of torch. ``full`` does so for all data, at the start of each period.
         Raises NonFiniteError, with the parameters unchanged, if a gradient is not finite.
         """
+        devices.refuse_graph_capture()
         if self.period is None:
             loss, changes = self._gradients(closure)
         elif closure is None or (full is None and self.steps % self.period == 0):

@@ -43,6 +43,7 @@ from thinwire.models.generate.worker import LogitsProcessor, TextStage, Worker
 from thinwire.network import MemoryTransport, Transport
 from thinwire.network.tls.group import make_transport
 from thinwire.utils.compatibility import Internal, internal
+from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import FrameError
 
 _Reply = TypeVar("_Reply", Opening, Tokens, Capacity)
@@ -226,6 +227,7 @@ class TextGenerator:
             LinkError: A message timed out, or a rank is gone.
             FrameError: A message is corrupt.
         """
+        refuse_graph_capture()
         if prompt.dim() != 1 or not len(prompt):
             raise ValueError(f"a prompt has the shape [positions], not {tuple(prompt.shape)}")
         ends = {end} if isinstance(end, int) else {*(end or ())}
@@ -265,6 +267,7 @@ class TextGenerator:
             LinkError: A message timed out, or a rank is gone.
             FrameError: A message is corrupt.
         """
+        refuse_graph_capture()
         most_rows = 1 if self._has_processor else MAX_ROWS
         if prompts.dim() != 2 or not prompts.numel() or len(prompts) > most_rows:
             raise ValueError(
@@ -432,6 +435,7 @@ class TextGenerator:
             LinkError: A message timed out, or a rank is gone.
             FrameError: A message is corrupt.
         """
+        refuse_graph_capture()
         for message in self._ring.iter_messages():
             if isinstance(message, Opening):
                 self._ring.flush()
