@@ -81,13 +81,17 @@ def _propose_addresses(own: Host, others: Sequence[Host]) -> Iterator[str | None
     # Some addresses, such as that of Docker's bridge, are the same on many machines.
     foreign = [[x for x in host.addresses if x not in own.addresses] for host in others]
     preferred = [host.preferred for host in others if host.preferred is not None]
-    yield from (interfaces.address_towards(x) for x in preferred if x not in own.addresses)
+    routes = [interfaces.address_towards(x) for x in preferred if x not in own.addresses]
+    if len(set(routes)) == 1:  # gloo listens on a single address, which has to serve all.
+        yield routes[0]
     if not preferred:  # The others are on the master's machine, or there is no master.
         yield own.preferred
     for address, network in interfaces.map_networks().items():
         if all(any(ipaddress.ip_address(x) in network for x in theirs) for theirs in foreign):
             yield address
-    for theirs in foreign:  # They are behind a router.
+    # No network has them all, so a router lies between them.
+    yield from routes
+    for theirs in foreign:
         yield from map(interfaces.address_towards, theirs)
 
 
