@@ -178,13 +178,28 @@ def test_machines_behind_a_router_connect_without_a_master(tmp_path, ipv6):
         assert run(sites, f"file://{tmp_path}/store") == [site.outer for site in sites]
 
 
-def test_a_refused_connection_keeps_its_reason_and_names_the_variable(machines):
-    lines = run(machines[:2], "env://", variables=["lo", "lo"], deadline=2)
-    assert any("Connection refused" in line for line in lines), lines
-    for line in lines:
+@pytest.mark.parametrize("members", [[0, 1, 2], [1, 2]])
+def test_all_ranks_soon_learn_of_a_refused_connection_and_of_the_variable(machines, members):
+    lines = run(machines, "env://", members, variables=["lo"] * 3, deadline=600)
+    for line in lines[members[0] :]:
+        assert "Connection refused" in line
         assert f"this rank used lo; on each machine, set {GLOO}" in line
         assert "all must come" not in line
         assert "\n" not in line
+
+
+def test_a_connection_that_is_never_answered_fails_by_the_deadline(tmp_path):
+    with Net(tmp_path) as net:
+        sites = [net.public(name) for name in ("office", "cloud")]
+        sites[0].drop()
+        lines = run(sites, f"file://{tmp_path}/store", deadline=5)
+    assert all("no answer within 5 s" in line and GLOO in line for line in lines), lines
+
+
+def test_an_unknown_interface_is_named(machines):
+    lines = run(machines[:2], "env://", variables=[None, "eth9"], deadline=5)
+    assert "Unable to find address for: eth9" in lines[1]
+    assert GLOO in lines[0]
 
 
 def wait_in_vain(rank, size):

@@ -21,12 +21,20 @@ from thinwire.network.hosts import (
     describe_host,
 )
 from thinwire.network.transport import ConnectionLost, TransportError
+from thinwire.utils.background import Background
+from thinwire.utils.console.words import printable
 from thinwire.utils.environment import set_variables
 
 #: gloo's shortest timeout; 0 ms means none.
 MIN_TIMEOUT = 0.001
 #: The tag of messages that tell ranks that all of them are present.
 _MEETING_TAG = 0x7477
+#: Ranks that have met only just before the deadline still get this long to connect.
+_MIN_CONNECTING_S = 5.0
+_POLL_S = 0.2
+#: The key in the store at which a rank tells the others why it could not connect.
+_FAILURE = "failure"
+_MAX_FAILURE_BYTES = 500
 
 
 class MissingRankError(TransportError):
@@ -55,11 +63,46 @@ def make_group(ranks: list[int], deadline: float) -> Any:
     own = describe_host(_find_master(store))
     store.set(f"host/{own_rank}", own.to_json())
     _meet([rank for rank in ranks if rank != own_rank], store, deadline)
-    remaining = timedelta(seconds=max(end - time.monotonic(), 1.0))
-    with set_variables(_choose_variables(own, ranks, store)), _explain_failure(ranks):
+    with set_variables(_choose_variables(own, ranks, store)):
+        return _connect(ranks, store, max(end - time.monotonic(), _MIN_CONNECTING_S))
+
+
+def _connect(ranks: list[int], store: Any, seconds: float) -> Any:
+    """Create the group of ranks that have all come. If one of them fails, the others fail too."""
+    own_rank = dist.get_rank()
+    timeout = timedelta(seconds=seconds)
+    end = time.monotonic() + seconds
+
+    def create_group() -> Any:
         if len(ranks) == dist.get_world_size():
-            return dist.new_group(ranks, remaining, backend="gloo", sort_ranks=False)
-        return dist.ProcessGroupGloo(store, ranks.index(own_rank), len(ranks), remaining)
+            return dist.new_group(ranks, timeout, backend="gloo", sort_ranks=False)
+        return dist.ProcessGroupGloo(store, ranks.index(own_rank), len(ranks), timeout)
+
+    # Only the rank that dials learns of a refusal. gloo lets the other wait five times its timeout.
+    creating = Background(create_group)
+    try:
+        while not creating.ended(_POLL_S):
+            if store.check([_FAILURE]):
+                text = store.get(_FAILURE)[:_MAX_FAILURE_BYTES].decode(errors="replace")
+                raise _make_connection_error(ranks, printable(text))
+            if time.monotonic() > end:
+                raise _make_connection_error(ranks, f"no answer within {seconds:.0f} s")
+        return creating.result()
+    except TransportError:
+        raise
+    except RuntimeError as error:
+        reason = _read_reason(error)
+        with contextlib.suppress(RuntimeError):  # The store may have ended with another rank.
+            store.set(_FAILURE, f"on rank {own_rank}: {reason}")
+        raise _make_connection_error(ranks, reason) from error
+
+
+def _make_connection_error(ranks: Sequence[int], reason: str) -> TransportError:
+    place = os.environ.get(interfaces.GLOO) or "the address of its host's name"
+    return TransportError(
+        f"ranks {ranks} could not be connected ({reason}); this rank used {place}; "
+        f"on each machine, set {interfaces.GLOO} to an interface that the others reach"
+    )
 
 
 def _find_master(store: Any) -> str | None:
@@ -87,19 +130,6 @@ def _choose_variables(own: Host, ranks: Sequence[int], store: Any) -> dict[str, 
         return {}
     interface = choose_interface(own, hosts)
     return {} if interface is None else {interfaces.GLOO: interface}
-
-
-@contextlib.contextmanager
-def _explain_failure(ranks: Sequence[int]) -> Iterator[None]:
-    """Turn the error of connecting ranks that have all come into one that says what to set."""
-    try:
-        yield
-    except RuntimeError as error:
-        place = os.environ.get(interfaces.GLOO) or "the address of its host's name"
-        raise TransportError(
-            f"ranks {ranks} could not be connected ({_read_reason(error)}); this rank used "
-            f"{place}; on each machine, set {interfaces.GLOO} to an interface that the others reach"
-        ) from error
 
 
 def _meet(others: Sequence[int], store: Any, deadline: float) -> None:
