@@ -109,6 +109,11 @@ build/deepspeed/installed: | $(VENV)/installed-dev
 	$(INSTALL) --no-deps --upgrade --target $(@D) deepspeed einops hjson msgpack py-cpuinfo
 	touch $@
 
+# The newest Megatron-Core for this Python. PEFT would import it from .venv.
+build/megatron/installed: | $(VENV)/installed-dev
+	$(INSTALL) --no-deps --upgrade --target $(@D) megatron-core
+	touch $@
+
 build/triton/installed: requirements/triton.txt | $(VENV)/installed-dev
 	rm -rf $(@D)
 	$(INSTALL) --no-deps --target $(@D) --requirement $<

@@ -151,6 +151,14 @@ SUITES = {
         turns=(7,),
         is_light=True,
     ),
+    "megatron": Suite(
+        "the example's adapter in Megatron-Core's schedules",
+        "tests/megatron_suite.py",
+        needs="build/megatron/installed",
+        environment=_path("src", "build/megatron"),
+        turns=(1,),
+        is_light=True,
+    ),
     "gguf": Suite(
         "GGUF exports in llama.cpp, whose programs must be on PATH",
         f"{BOTH_CORES} tests/llama_cpp.py",
