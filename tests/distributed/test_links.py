@@ -146,8 +146,8 @@ def receive_ahead(rank, world, sees):
         for x in hidden if rank < 2 else ():
             if sees or rank == 0:
                 links.see(x.detach())
-            links.send(x.clone(), rank + 1)
-    return (torch.stack(hidden) - values[order]).abs().max().item(), len(links._warnings)
+            links.send(x.clone(), rank + 1, kind="activation")
+    return (torch.stack(hidden) - values[order]).abs().max().item(), len(links.warnings.logged)
 
 
 @pytest.mark.long
@@ -184,7 +184,7 @@ def send_unseen(rank, world):
         return [links.recv(x, 0) for _ in range(3)]
     with unittest.TestCase().assertLogs(level=logging.WARNING) as logs:
         for _ in range(3):
-            links.send(x, 1)
+            links.send(x.requires_grad_(), 1)
     return logs.output, links.report()
 
 

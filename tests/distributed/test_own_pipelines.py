@@ -141,9 +141,10 @@ def compare_with_sockets(rank, world):
     training.train_epoch(0)
     dist.barrier()
     before = count_written()
-    training.train_epoch(1)
-    first, second = (report["sent_bytes"] for report in training.reports)
-    return second - first, count_written() - before
+    for epoch in range(1, 9):  # Receives are posted for 64 messages at a time.
+        training.train_epoch(epoch)
+    first, *_, last = (report["sent_bytes"] for report in training.reports)
+    return last - first, count_written() - before
 
 
 @pytest.mark.long

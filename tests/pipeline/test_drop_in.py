@@ -17,7 +17,7 @@ from thinwire.frame import Direction
 from thinwire.pipeline import cache_warning
 from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
 from thinwire.pipeline.drop_in.samples import identify_samples
-from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Label, Stream
 from thinwire.pipeline.single_process import process_group
 
 ACTIVATIONS = Stream(Direction.FORWARD)
@@ -43,6 +43,10 @@ def build(arrange=lambda x: x, *specs, **options):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(100, 64), Apply(arrange))
     return model, tw.simulate_links(model, ["1"], *specs, **options)
+
+
+def decode(coder, data, into):
+    coder.decode(*frame.parse(data), 0, into)
 
 
 def draw_tokens(seed, rows=4, positions=8):
@@ -176,6 +180,10 @@ def test_masks_tables_and_losses_arrive_unchanged(blocked, needs_grad):
     assert links.report()["rows"] == 4
 
 
+def list_digests(coder):
+    return [state.digest() for _, link in coder._iter_links() for state in link.states.values()]
+
+
 @pytest.mark.parametrize("spec", SCHEMES)
 def test_both_ends_stay_equal_whatever_comes(spec):
     """The cache has room for few samples, and messages with infinities are no visits."""
@@ -190,13 +198,12 @@ def test_both_ends_stay_equal_whatever_comes(spec):
             x[1, 2, 3] = draw.choice([torch.inf, torch.nan])
         samples = identify_samples(tokens, tw.scheme(spec))
         y = torch.empty_like(x)
-        receiver.decode(sender.encode(x, 0, ACTIVATIONS, samples, draw.random() < 0.8), 0, y)
+        decode(receiver, sender.encode(x, 0, Label(ACTIVATIONS, samples, draw.random() < 0.8)), y)
         if is_finite:
             assert (y - x).norm() < 0.6 * x.norm()
         else:
             assert torch.equal(y.view(torch.int16), x.view(torch.int16))
-        ends = [[end.state.digest() for end in one._ends.values()] for one in (sender, receiver)]
-        assert ends[0] == ends[1]
+        assert list_digests(sender) == list_digests(receiver)
         assert sender.report()["cache_bytes"] <= 6000
 
 
@@ -216,7 +223,7 @@ def test_both_ends_stay_equal_whatever_comes(spec):
 def test_any_other_tensor_arrives_unchanged(x, stream):
     coder = LinkCoder(FORWARD, BACKWARD, 0, 0)
     y = torch.empty(x.shape, dtype=x.dtype)
-    coder.decode(coder.encode(x, 0, stream, None, True), 0, y)
+    decode(coder, coder.encode(x, 0, Label(stream, None, True)), y)
     assert y.tolist() == x.tolist()
 
 
@@ -225,14 +232,14 @@ def test_a_forged_frame_is_refused_or_decoded(spec):
     draw = random.Random(0)
     samples = identify_samples(draw_tokens(0), tw.scheme(spec))
     sender = LinkCoder(spec, BACKWARD, 10**6, 0)
-    intact = sender.encode(torch.randn(4, 8, 64), 0, ACTIVATIONS, samples, True)
+    intact = sender.encode(torch.randn(4, 8, 64), 0, Label(ACTIVATIONS, samples, True))
     refused = 0
     for _ in range(300):
         data = bytearray(intact[: -frame.CHECKSUM_BYTES])
         data[draw.randrange(200)] = draw.choice([0, 1, 2, 3, 255, draw.randrange(256)])
         try:
             receiver = LinkCoder(spec, BACKWARD, 10**6, 0)
-            receiver.decode(data + frame.checksum(data), 0, torch.empty(4, 8, 64))
+            decode(receiver, data + frame.checksum(data), torch.empty(4, 8, 64))
         except ValueError:
             refused += 1
     assert refused > 100

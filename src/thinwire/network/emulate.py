@@ -21,6 +21,7 @@ import threading
 import time
 
 from thinwire.network.transport import Handle, Message, Transport, TransportError
+from thinwire.utils.compatibility import internal
 
 _STAMP = struct.Struct("<q")  # start of the transmission, ns of the monotonic clock
 
@@ -126,6 +127,14 @@ class EmulatedTransport(Transport):
         message.prepend(_STAMP.pack(start))
         self.inner.send(target, channel, message)
 
+    @internal
+    def wait_until_sent(self, message: Message) -> None:
+        self.inner.wait_until_sent(message)
+
+    @internal
+    def interrupt(self) -> bool:
+        return self.inner.interrupt()
+
     def flush(self, timeout: float) -> None:
         super().flush(timeout)
         self.inner.flush(timeout)
@@ -150,13 +159,15 @@ class _Host:
         self.upstream_busy = 0
         self.downstream = _Intervals()
         self.receiving = threading.Lock()
+        self._sending = threading.Lock()
         self._upstream_free = 0
 
     def send(self, duration: int) -> int:
         """Queue a transmission of ``duration`` ns upstream, and return its start."""
-        start = max(time.monotonic_ns(), self._upstream_free)
-        self._upstream_free = start + duration
-        self.upstream_busy += duration
+        with self._sending:
+            start = max(time.monotonic_ns(), self._upstream_free)
+            self._upstream_free = start + duration
+            self.upstream_busy += duration
         return start
 
 

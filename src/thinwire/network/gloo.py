@@ -16,15 +16,15 @@ import sys
 import threading
 import time
 import weakref
-from collections import deque
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from thinwire.network.gloo_group import MIN_TIMEOUT, make_group, wait_for_work, wrap_errors
-from thinwire.network.transport import Handle, Message, Transport, TransportError
+from thinwire.network.transport import FOREVER, Handle, Message, Transport, TransportError
+from thinwire.utils.compatibility import internal
 
 _LENGTH = struct.Struct("<Q")
 #: gloo announces each message with a header of 48 bytes, and sends another before its data. Posting
@@ -36,6 +36,11 @@ _NUMBER_BIT, _NUMBERS, _BODY = 40, 1 << 24, 1 << 28
 _LINGER_S = 10.0
 _UNUSED_TAG = _BODY - 1
 _WAKING_S = 1.0
+
+
+class _Send(NamedTuple):
+    target: int
+    works: list[dist.Work]
 
 
 class _GlooHandle(Handle):
@@ -89,14 +94,14 @@ class GlooTransport(Transport):
             group = make_group(ranks or list(range(dist.get_world_size())), deadline)
         self._group = group
         self.address, self.size = group.rank(), group.size()
-        self._pending: deque[tuple[list[dist.Work], Message]] = deque()
-        self._abandoned: list[tuple[list[dist.Work], Message]] = []  # gloo may still read them
+        self._pending: dict[Message, _Send] = {}
+        self._abandoned: dict[Message, _Send] = {}  # gloo may still read them
         self._sends_length_apart = sys.platform in ("darwin", "win32")
         self._numbers = itertools.count()
-        #: The threads that are waiting for a message, with its group and source.
+        #: The threads that are waiting in gloo, with their group and peer.
         self._waiters: dict[threading.Thread, tuple[Any, int]] = {}
         self._wake_waiters = weakref.finalize(self, _wake_waiters, self._waiters)
-        unread = self._pending if self._sends_length_apart else ()
+        unread = self._pending if self._sends_length_apart else {}
         self._linger = weakref.finalize(self, _linger, unread)
 
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
@@ -108,12 +113,9 @@ class GlooTransport(Transport):
 
     def wait(self, handle: Handle, timeout: float) -> memoryview:
         assert isinstance(handle, _GlooHandle)
-        self._waiters[threading.current_thread()] = self._group, handle.source
-        try:
-            with wrap_errors(f"nothing arrived from {handle.source}", timeout):
-                wait_for_work(handle.work, timeout)
-        finally:
-            del self._waiters[threading.current_thread()]
+        silence = f"nothing arrived from {handle.source}"
+        with self._wait_interruptibly(handle.source, silence, timeout):
+            wait_for_work(handle.work, timeout)
         view = handle.into.view
         (length,) = _LENGTH.unpack_from(view)
         number, length = (
@@ -125,9 +127,18 @@ class GlooTransport(Transport):
             )
         if self._sends_length_apart and length:
             body = handle.into.buffer[_LENGTH.size : _LENGTH.size + length]
-            with wrap_errors(f"nothing arrived from {handle.source}", timeout):
+            with self._wait_interruptibly(handle.source, silence, timeout):
                 wait_for_work(self._group.recv([body], handle.source, _BODY + number), timeout)
         return view[_LENGTH.size : _LENGTH.size + length]
+
+    @contextlib.contextmanager
+    def _wait_interruptibly(self, peer: int, what: str, timeout: float) -> Iterator[None]:
+        self._waiters[threading.current_thread()] = self._group, peer
+        try:
+            with wrap_errors(what, timeout):
+                yield
+        finally:
+            del self._waiters[threading.current_thread()]
 
     def release(self, handle: Handle) -> None:
         assert isinstance(handle, _GlooHandle)
@@ -143,17 +154,33 @@ class GlooTransport(Transport):
         # gloo reports completion in wait() only, so buffers are kept until flush
         with wrap_errors(f"a message to {target} could not be sent"):
             works = [self._group.send([x], target, tag) for tag, x in parts.items() if len(x)]
-        self._pending.append((works, message))
+        self._pending[message] = _Send(target, works)
+
+    @internal
+    def wait_until_sent(self, message: Message) -> None:
+        self._finish_send(message, FOREVER, time.monotonic() + FOREVER)
+
+    def _finish_send(self, message: Message, timeout: float, end: float) -> None:
+        send = self._pending.pop(message, None)
+        if send is None:  # Another thread has waited for it.
+            return
+        with self._wait_interruptibly(send.target, "a message was not taken", timeout):
+            for work in send.works:
+                wait_for_work(work, end - time.monotonic())
+        self.recycle(message)
 
     def flush(self, timeout: float) -> None:
         super().flush(timeout)
         end = time.monotonic() + timeout
-        while self._pending:  # after a lost connection, the next call goes on with the rest
-            works, message = self._pending.popleft()
-            with wrap_errors("a message was not taken", timeout):
-                for work in works:
-                    wait_for_work(work, end - time.monotonic())
-            self.recycle(message)
+        # After a lost connection, the next call goes on with the rest.
+        for message in list(self._pending):
+            self._finish_send(message, timeout, end)
+
+    @internal
+    def interrupt(self) -> bool:
+        if self._owned:
+            self._wake_waiters()
+        return self._owned
 
     def drain(self, timeout: float) -> None:
         super().drain(timeout)
@@ -162,7 +189,7 @@ class GlooTransport(Transport):
         time.sleep(timeout)
 
     def abandon(self) -> None:
-        self._abandoned += self._pending
+        self._abandoned |= self._pending
         self._pending.clear()
 
     def close(self) -> None:
@@ -179,18 +206,19 @@ class GlooTransport(Transport):
             del self._group
 
 
-def _linger(pending: Sequence[tuple[list[dist.Work], Message]]) -> None:
+def _linger(pending: Mapping[Message, _Send]) -> None:
     """Let receivers take the last messages, which travel only once their length has been read."""
     end = time.monotonic() + _LINGER_S
     with contextlib.suppress(RuntimeError):  # the receiver is gone, or will not read them
-        for works, _ in pending:
-            for work in works:
+        for send in list(pending.values()):
+            for work in send.works:
                 wait_for_work(work, end - time.monotonic())
 
 
 def _wake_waiters(waiters: Mapping[threading.Thread, tuple[Any, int]]) -> None:
-    """End the waits that a failed step has left, since one that ends during the exit aborts it."""
+    """End the waits of other threads, since one that ends during the exit aborts it."""
     for thread, (group, source) in list(waiters.items()):
         with contextlib.suppress(RuntimeError):  # A timeout closes all connections of the group.
             wait_for_work(group.recv([torch.empty(1)], source, _UNUSED_TAG), MIN_TIMEOUT)
-        thread.join(_WAKING_S)
+        if thread is not threading.current_thread():  # The collector runs in any thread.
+            thread.join(_WAKING_S)

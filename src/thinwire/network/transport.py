@@ -16,9 +16,11 @@ from typing import Any, Protocol
 
 import torch
 
-from thinwire.utils.compatibility import Internal
+from thinwire.utils.compatibility import Internal, internal
 
 Parts = Sequence[memoryview | bytes | bytearray]
+#: The timeout of a thread that waits for as long as a connection lasts, in seconds.
+FOREVER = 1e9
 
 
 class TransportError(RuntimeError):
@@ -75,8 +77,9 @@ class Transport(ABC):
     Subclasses call ``super().__init__()``, set ``address`` and ``size``, and implement
     ``post_receive``, ``wait`` and ``_send``. See ``MemoryTransport`` for an example of use.
 
-    A transport is not thread-safe. Apart from its own sender thread, only one thread may post, send
-    and wait.
+    ``Links`` and ``compress_pipeline`` post, send and wait in several threads, but use each channel
+    of a peer in only one. All other callers use a single thread, apart from the transport's own
+    sender thread.
 
     Attributes:
         address: The number of this endpoint.
@@ -215,6 +218,24 @@ class Transport(ABC):
         if self._sender is None:
             self._sender = _SenderThread(self._send_any)
         self._sender.put(target, channel, message, ready)
+
+    @internal
+    def deliver(self, target: int, channel: int, parts: Parts) -> None:
+        """Send a message, and wait until it has left. Any thread may call this."""
+        message = self._concat(parts)
+        self._send(target, channel, message)
+        self.wait_until_sent(message)
+
+    @internal
+    def wait_until_sent(self, message: Message) -> None:
+        """Wait until a message has left. By default, this waits for all of them."""
+        self.flush(FOREVER)
+
+    @internal
+    def interrupt(self) -> bool:
+        """Make the waits of other threads fail, at the price of the connections, if that is
+        possible. Returns whether it is."""
+        return False
 
     def _send_any(self, target: int, channel: int, message: Content) -> None:
         made = message() if callable(message) else message

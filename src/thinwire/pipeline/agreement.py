@@ -26,6 +26,7 @@ from thinwire.pipeline.request import (
     row_lengths,
 )
 from thinwire.pipeline.stage import PipelineStage
+from thinwire.utils import devices
 
 _LONGEST_DEADLINE = 7 * 86400
 
@@ -98,6 +99,8 @@ class Agreement:
     def plan(self, request: Request) -> StepPlan:
         """Return the plan of the step for which this rank was called (collective)."""
         self._failures.check()
+        with self._failures.broadcast_errors():
+            devices.refuse_graph_capture()
         request = copy_context(request)
         announced = None if self._first is None else self._announcement(self._first, request)
         with self._failures.broadcast_errors():

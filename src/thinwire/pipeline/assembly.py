@@ -190,12 +190,23 @@ def _longest(shape: Sequence[int], dtype: str) -> int | None:
 def _mark_all(tensors: Sequence[Boundary], max_rows: int, max_len: int | None) -> list[Boundary]:
     """Mark the inputs or the outputs of a stage, and find the rows of their activations."""
     marked = [_mark(boundary, max_rows, max_len) for boundary in tensors]
-    # Beside a tensor with a gradient, a first one without may be a mask or a table.
-    for boundary in [b for b in marked if b.requires_grad] or marked[:1]:
-        if boundary.dtype.is_floating_point and not boundary.batched and boundary.layout is None:
+    if any(_could_be_activation(other, marked[0]) for other in marked[1:]):
+        marked[0] = dataclasses.replace(marked[0], is_doubtful=True)
+    for boundary in marked:
+        is_activation = boundary.requires_grad or not (boundary.index or boundary.is_doubtful)
+        has_no_rows = not boundary.batched and boundary.layout is None
+        if is_activation and boundary.dtype.is_floating_point and has_no_rows:
             rows_first = _find_rows(boundary, max_rows, max_len)
             marked[boundary.index] = dataclasses.replace(boundary, rows_first=rows_first)
     return marked
+
+
+def _could_be_activation(other: Boundary, first: Boundary) -> bool:
+    """Return whether a stage's ``first`` tensor may be positions or targets, beside ``other``."""
+    # A mask has the positions twice. The activation has them too, but not as its last dimension.
+    is_mask = len(first.shape) > 2 and other.shape[-2:] == (first.shape[1],) * 2
+    is_as_large = math.prod(other.shape) >= math.prod(first.shape)
+    return other.requires_grad or (other.dtype.is_floating_point and is_as_large and not is_mask)
 
 
 def _find_rows(boundary: Boundary, max_rows: int, max_len: int | None) -> Boundary | None:

@@ -54,6 +54,11 @@ from thinwire.pipeline.objective import (
 )
 from thinwire.pipeline.placement import HOST, Placement, check_coding
 from thinwire.pipeline.plan import Plan, Schemes
+from thinwire.pipeline.plugin_states import (
+    load_plugin_states,
+    reset_plugin_states,
+    save_plugin_states,
+)
 from thinwire.pipeline.references import RAM, LinkReferences, Storage
 from thinwire.pipeline.request import Request
 from thinwire.pipeline.result import EvalResult, StepResult
@@ -364,8 +369,8 @@ class Pipeline:
 
         Args:
             folder: The folder to write to. It is created if it does not exist.
-            references: Whether to save the references. If False, every sample starts with a first
-                visit after ``restore``.
+            references: Whether to save the references, and the states of plugins' schemes. If
+                False, every sample starts with a first visit after ``restore``.
 
         Returns:
             The rest of the state as JSON values, to be passed to ``restore``.
@@ -379,6 +384,7 @@ class Pipeline:
             "step": self._agreement.step,
             "counters": [counters.state() for counters in self.link_counters()],
             "references": state.save_references(self._references, folder) if references else [],
+            "plugins": save_plugin_states(self._ends, folder) if references else [],
             "learned": self._expectations.save(folder),
             "frozen": state.save_frozen(self._frozen, folder),
             "tied": state.save_tied(self._gradients.tied, folder),
@@ -433,6 +439,7 @@ class Pipeline:
                 line = "predictions differ at the two ends of a link: both start from scratch"
                 lines.append(line)
             lines += sorted({reason for reason in tied_errors if reason})
+            lines += self._restore_plugins(Path(folder), saved.get("plugins", []))
             are_references_equal = self._references.compare(self._control.gather_setup)
             if not are_references_equal:
                 lines.append("references that differ at the two ends of a link are dropped")
@@ -442,6 +449,12 @@ class Pipeline:
             has_dropped_references=any(ref_errors) or not are_references_equal,
             has_dropped_predictions=any(prediction_errors) or not are_predictions_equal,
         )
+
+    def _restore_plugins(self, folder: Path, written: Sequence[Mapping[str, Any]]) -> list[str]:
+        """Restore the states of plugins' schemes (collective), and explain those that are lost."""
+        by_rank = self._control.gather_setup(load_plugin_states(self._ends, folder, written))
+        reset_plugin_states(self._ends, [link for reasons in by_rank for link in reasons])
+        return learned_lines(by_rank, "begins without its scheme's state")
 
     def expect(self, parts: Mapping[Path, Mapping[str, Any]]) -> list[str]:
         """Load the prediction tables of a checkpoint for evaluation (collective).

@@ -74,6 +74,7 @@ STATE_FORM: dict[str, Any] = {
     "counters": list_of(counters),
     "references": list_of(record(_REFERENCES)),
     "learned": list_of(record(_LEARNED)),
+    "plugins": Sometimes(list_of(record(_LEARNED))),
     "frozen": {"broken": optional(whole), "weights": values_of(text), "inputs": whole},
     "tied": Sometimes(optional(text)),
 }
@@ -101,7 +102,9 @@ def save_references(references: LinkReferences, folder: Path) -> list[dict[str, 
     written = []
     for where, link, store in references.placed:
         tensors = checkpoint.save(store)
-        save_file({key: tensor.cpu() for key, tensor in tensors.items()}, folder / _get_file(where))
+        save_file(
+            {key: tensor.cpu() for key, tensor in tensors.items()}, folder / name_link_file(where)
+        )
         references.pin(_token(folder), store, tensors)
         written.append(
             {
@@ -133,7 +136,7 @@ def load_references(
         else:
             try:
                 tensors = checkpoint.restore(
-                    store, load_file(folder / _get_file(where)), link.device
+                    store, load_file(folder / name_link_file(where)), link.device
                 )
             except (ValueError, OSError, SafetensorError) as error:
                 reasons[name] = str(error)
@@ -153,7 +156,7 @@ def hold_references(
     for where, _, store in references.placed:
         if name_rows(where) in places:
             with contextlib.suppress(ValueError, OSError, SafetensorError):  # nothing can be read
-                tensors = checkpoint.hold(store, load_file(folder / _get_file(where)))
+                tensors = checkpoint.hold(store, load_file(folder / name_link_file(where)))
                 references.pin(_token(folder), store, tensors)
 
 
@@ -245,7 +248,8 @@ def restore_counters(counters: Sequence[LinkCounters], saved: Sequence[Mapping[s
             counter.add(before.pop(0))
 
 
-def _get_file(where: Mapping[str, Any]) -> str:
+def name_link_file(where: Mapping[str, Any]) -> str:
+    """Return the name of the file with the state of a link's end."""
     return f"link-{name_rows(where)}.safetensors"
 
 

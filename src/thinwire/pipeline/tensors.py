@@ -1,10 +1,9 @@
-"""Decide which of the tensors between two stages are compressed, and bring them to the host."""
+"""Tell by their values which tensors between two stages can be compressed, and fetch them."""
 
 from __future__ import annotations
 
 import contextlib
-import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor
@@ -19,6 +18,9 @@ _MAX_MASK_VALUES = 4
 _SAMPLED = 512
 #: The mildest value that models mask with is -10,000, to which a bias may be added.
 _MASKED = -9000.0
+#: The outliers of activations reach a million, and take a smaller share of the values than this.
+_SURELY_MASKED = -1e8
+_MASKED_SHARE = 1 / 32
 
 
 def is_compressible(x: Tensor) -> bool:
@@ -47,30 +49,19 @@ def has_masked_values(x: Tensor) -> bool:
     lowest, highest = to_host(torch.stack(x.detach().aminmax())).tolist()
     if not (lowest <= _MASKED and highest < -lowest / 8):
         return False
-    # A mask hides at least one position of one row. The outliers of activations are fewer.
-    return int((x <= _MASKED).sum()) * x.shape[0] * x.shape[-1] >= x.numel()
+    masked = torch.atleast_2d(x.detach() <= _MASKED)
+    if lowest <= _SURELY_MASKED or int(masked.sum()) >= _MASKED_SHARE * x.numel():
+        return True
+    # A mask hides a key from each query. An outlier is in a few tokens, or in one channel.
+    if has_attention_shape(x) and int(masked.sum((-2, -1)).max()) >= x.shape[-2]:
+        return True
+    padding = masked[..., [0, -1]]
+    return bool((padding.all(-2) if x.dim() > 2 else padding).any())
 
 
-class ActivationFinder:
-    """Finds the activations among the outputs of one stage."""
-
-    def __init__(self) -> None:
-        self._trained: set[int] = set()
-
-    def find_indices(self, outputs: Sequence[Tensor]) -> set[int]:
-        """Return the indices of the outputs that require a gradient, or did so in training.
-
-        If there are none, as in a frozen stage, the first float tensor that is no mask is taken.
-        """
-        floats = [index for index, x in enumerate(outputs) if is_compressible(x)]
-        if len(floats) == 1:
-            return set(floats)
-        for index in set(floats) - self._trained:
-            if outputs[index].requires_grad and not is_mask(outputs[index]):
-                self._trained.add(index)
-        if self._trained:
-            return self._trained.intersection(floats)
-        return set(itertools.islice((i for i in floats if not is_mask(outputs[i])), 1))
+def has_attention_shape(x: Tensor) -> bool:
+    """Return whether the last two dimensions of ``x`` are likely to be queries and keys."""
+    return x.dim() > 3 or (x.dim() > 1 and x.shape[-2] == x.shape[-1])
 
 
 def to_host(x: Tensor) -> Tensor:

@@ -19,7 +19,7 @@ from thinwire.network.tls.link import MOST_BYTES, Link
 from thinwire.network.tls.server import TLSServer
 from thinwire.network.tls.sockets import Address, Socket, spawn
 from thinwire.network.tls.tickets import Way
-from thinwire.network.transport import ConnectionLost, TransportError
+from thinwire.network.transport import FOREVER, ConnectionLost, TransportError
 
 _DIRECT_S = 2.0  # for another node to answer, before the relay is tried
 _LOOK_S = 0.05  # between two looks at a link that is waited for
@@ -187,7 +187,9 @@ class Node:
                     quiet_since = time.monotonic()
                 elif time.monotonic() > quiet_since + QUIET_S:
                     quiet_since = time.monotonic()
-                    self.on_waiting(source)
+                    # An endless wait is a standing one, for which silence is normal.
+                    if timeout < FOREVER or not self.links[source].connections:
+                        self.on_waiting(source)
                 if (left := end - time.monotonic()) <= 0:
                     raise TransportError(f"{what} within {timeout:g} s")
                 self._changed.wait(min(left, _LOOK_S))

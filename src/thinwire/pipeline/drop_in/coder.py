@@ -4,29 +4,39 @@ from __future__ import annotations
 
 import collections
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch import Tensor
 
-from thinwire import frame
-from thinwire.counters import LinkCounters
 from thinwire.data_parallel.reducer import check_seed
-from thinwire.frame import Direction
+from thinwire.frame import Direction, Place, Section
 from thinwire.pipeline.cache_warning import CacheWarning
-from thinwire.pipeline.drop_in.samples import Samples, needs_samples
+from thinwire.pipeline.drop_in.evidence import Origins
+from thinwire.pipeline.drop_in.samples import needs_samples, put_rows_first
 from thinwire.pipeline.drop_in.stream import (
     EXACT,
-    UNCOMPRESSED,
+    Arrival,
     Flag,
+    Label,
     Stream,
     StreamEnd,
+    StreamReceiver,
+    StreamSender,
     read_place,
 )
-from thinwire.pipeline.tensors import compute_on_host, is_compressible, is_mask, to_host
-from thinwire.schemes import Scheme, Value, scheme
-from thinwire.store.references import ROW_OVERHEAD
+from thinwire.pipeline.drop_in.warnings import Warnings
+from thinwire.pipeline.edge import Edge
+from thinwire.pipeline.tensors import (
+    compute_on_host,
+    has_attention_shape,
+    is_compressible,
+    is_mask,
+    to_host,
+)
+from thinwire.schemes import Scheme, scheme
+from thinwire.store.references import ReferenceStore
 from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import FrameError, SpecError
 
@@ -48,14 +58,27 @@ _LOOKS_LIKE_A_MASK = (
 )
 
 
-class _EndName(NamedTuple):
-    is_sender: bool
+#: The direction in which an edge receives, by the one in which it sends.
+_OPPOSITE = {
+    Direction.FORWARD: Direction.BACKWARD,
+    Direction.BACKWARD: Direction.FORWARD,
+    Direction.CONTROL: Direction.CONTROL,
+}
+_REPORTED = {
+    Direction.FORWARD: "forward_bytes",
+    Direction.BACKWARD: "backward_bytes",
+    Direction.CONTROL: "exact_bytes",
+}
+
+
+class _EdgeName(NamedTuple):
     peer: int
-    stream: Stream
+    number: int
+    sends: Direction
 
 
 class LinkCoder:
-    """The ends of all streams of a rank. Each is created with its first message.
+    """The edges of a rank. Each is created with its first message.
 
     ``layout`` describes where the model is cut, since a saved state suits no other cuts.
     ``overhead`` is the number of bytes that the transport adds to a message.
@@ -79,106 +102,97 @@ class LinkCoder:
         self._seed = seed
         self._layout = layout
         self._overhead = overhead
-        self._ends: dict[_EndName, StreamEnd] = {}
-        self._counters: dict[tuple[Direction, int, int], LinkCounters] = {}
-        self._visits: collections.Counter[str] = collections.Counter()
+        self._edges: dict[_EdgeName, Edge[StreamSender, StreamReceiver]] = {}
+        self.origins: Internal[Origins] = Origins()
         self._cache_warning = CacheWarning()
-        self._warnings: set[str] = set()
+        self.warnings: Internal[Warnings] = Warnings()
 
     @internal
-    def encode(
-        self, x: Tensor, peer: int, stream: Stream, samples: Samples | None, is_training: bool
-    ) -> bytes:
-        """Return the frame of a tensor. One that does not suit ``stream`` is sent exactly."""
+    def encode(self, x: Tensor, peer: int, label: Label) -> bytes:
+        """Return the frame of a tensor. One that does not suit its stream is sent exactly."""
         with compute_on_host():
             x = to_host(x)
-            if not is_compressible(x):
-                stream = UNCOMPRESSED
-            if stream.direction == Direction.FORWARD and is_mask(x):
-                self.warn_once(_LOOKS_LIKE_A_MASK, list(x.shape))
-                stream = UNCOMPRESSED
-            lacks_samples = samples is None and needs_samples(self.forward_scheme)
-            if stream.direction == Direction.FORWARD and is_training and lacks_samples:
-                self.warn_once(_LACKS_SAMPLES, self.forward_scheme)
-                is_training = False
-            # Exact tensors leave no trace in the state, as they also cross in evaluation.
-            flags = Flag.TRAINING if is_training and stream != UNCOMPRESSED else Flag(0)
-            end = self._get_end(_EndName(True, peer, stream), flags)
-            place, sections = end.encode(x, samples, flags)
-        data = b"".join(frame.build(place, sections))
-        self._count(end, x, len(data), is_training)
-        if is_training and end.state.store is not None:
-            self._count_visits(end, samples, sections[0].shape[0])
+            label = self._complete_label(x, label)
+            sender = self._get_edge(peer, label.stream.edge, label.stream.direction).outgoing
+            data = sender.build_frame(x, label)
+        self._check_streams()
+        if Flag.TRAINING in label.flags and label.stream.direction == Direction.FORWARD:
+            self._check_cache(sender, label.stream.number)
         return data
 
+    def _complete_label(self, x: Tensor, label: Label) -> Label:
+        """Add what follows from the tensor's values, and from the scheme."""
+        is_forward = label.stream.direction == Direction.FORWARD
+        is_exact = label.stream.is_exact or not is_compressible(x)
+        if is_forward and not is_exact:
+            # With the rows first, an attention sink can't be taken for a position of padding.
+            is_exact = is_mask(x if has_attention_shape(x) else put_rows_first(x, label.samples))
+            if is_exact:
+                self.warnings.log_once(_LOOKS_LIKE_A_MASK, list(x.shape))
+        if is_exact:  # These leave no trace in the state, as they also cross in evaluation.
+            return label._replace(stream=Stream(Direction.CONTROL, label.stream.edge))
+        if not label.is_training:
+            return label
+        flags = label.flags | Flag.AWAITS_GRADIENT if is_forward else label.flags
+        if is_forward and label.samples is None and needs_samples(self.forward_scheme):
+            self.warnings.log_once(_LACKS_SAMPLES, self.forward_scheme)
+            return label._replace(flags=flags)
+        return label._replace(flags=flags | Flag.TRAINING)
+
     @internal
-    def decode(self, data: frame.Buffer, peer: int, into: Tensor) -> tuple[Stream, Samples | None]:
-        """Write the tensor of a frame ``into`` another, and return its stream and its samples.
+    def decode(self, place: Place, sections: list[Section], peer: int, into: Tensor) -> Arrival:
+        """Write the tensor of a frame ``into`` another.
 
-        Raises:
-            ValueError: If the frame is invalid, or does not fit ``into``.
-            PeerAborted: If it says that the sender has failed.
+        Raises ValueError if the frame is invalid, or does not fit ``into``.
         """
+        stream, _ = read_place(place)
+        if stream.direction not in _OPPOSITE:
+            raise FrameError(f"a frame for {place} belongs to no link")
+        receiver = self._get_edge(peer, stream.edge, _OPPOSITE[stream.direction]).incoming
         with compute_on_host():
-            place, sections = frame.parse(data)
-            frame.raise_abort(sections)
-            stream, flags = read_place(place)
-            if stream.direction not in self._schemes:
-                raise FrameError(f"a frame for {place} belongs to no link")
-            end = self._get_end(_EndName(False, peer, stream), flags)
-            return stream, end.decode(place, sections, into)
+            arrival = receiver.read_frame(place, sections, into)
+        self._check_streams()
+        self.origins.add(into, peer, arrival)
+        return arrival
 
-    def _get_end(self, name: _EndName, flags: Flag) -> StreamEnd:
-        end = self._ends.get(name) or self._make_end(name)
-        if Flag.TRAINING in flags:
-            self._ends[name] = end
-        if len(self._ends) > _MAX_STREAMS:
+    def _get_edge(
+        self, peer: int, number: int, sends: Direction
+    ) -> Edge[StreamSender, StreamReceiver]:
+        name = _EdgeName(peer, number, sends)
+        if name not in self._edges:
+            receives = _OPPOSITE[sends]
+            settings = self._overhead, self._seed, self._ram
+            self._edges[name] = Edge(
+                StreamSender(self._schemes[sends], number, sends, *settings),
+                StreamReceiver(self._schemes[receives], number, receives, *settings),
+            )
+        return self._edges[name]
+
+    def _iter_links(self) -> Iterator[tuple[int, StreamEnd]]:
+        """Yield the ends of all directed links, each with its peer."""
+        for name, edge in list(self._edges.items()):
+            for link in edge.links:
+                yield name.peer, link
+
+    def _list_stores(self, before_edge: float = float("inf")) -> list[ReferenceStore]:
+        links = [link for _, link in self._iter_links() if link.edge < before_edge]
+        stores = [state.store for link in links for state in link.states.values()]
+        return [store for store in stores if store is not None]
+
+    def _check_streams(self) -> None:
+        if sum(len(link.progress) or 1 for _, link in self._iter_links()) > _MAX_STREAMS:
             raise ValueError(
                 f"more than {_MAX_STREAMS} different tensors cross the links of this rank; call "
                 "see() for each micro-batch on the first stage"
             )
-        return end
 
-    def _make_end(self, name: _EndName) -> StreamEnd:
-        chosen = self._schemes[name.stream.direction]
-        state = chosen.sender() if name.is_sender else chosen.receiver()
-        if state.store is not None:
-            state.store.row_overhead = ROW_OVERHEAD
-            state.store.set_capacity(self._ram)
-        return StreamEnd(name.stream, chosen, self._seed, state)
-
-    @internal
-    def warn_once(self, message: str, *args: object) -> None:
-        """Log a warning, unless these links have logged one with this ``message`` before."""
-        if message not in self._warnings:
-            self._warnings.add(message)
-            _LOG.warning(message, *args)
-
-    def _count(self, end: StreamEnd, x: Tensor, nbytes: int, is_training: bool) -> None:
-        direction, edge, _ = end.stream
-        key = direction, edge, x.itemsize
-        if key not in self._counters:
-            self._counters[key] = LinkCounters(
-                edge,
-                direction.name.lower(),
-                str(end.scheme),
-                overhead=self._overhead,
-                value_bytes=x.itemsize,
-            )
-        counters = self._counters[key]
-        tally = counters.training if is_training else counters.evaluation
-        tally.add(nbytes, nbytes, x.numel())
-
-    def _count_visits(self, end: StreamEnd, samples: Samples | None, rows: int) -> None:
-        assert samples is not None
-        # A sample that occurs twice in a message is sent as a value the second time.
-        versions = end.state.store.versions(list(set(samples.get_keys(rows))))
-        self._visits["rows"] += rows
-        self._visits["revisits"] += sum(version > 1 for version in versions)
+    def _check_cache(self, sender: StreamSender, number: int) -> None:
+        store = sender.states[number].store
+        if store is None:
+            return
         # If an earlier link's cache is as large, its sender warns for all ranks.
-        earlier = [e.state.store for e in self._ends.values() if e.stream.edge < end.stream.edge]
-        if not any(store and store.nbytes >= end.state.store.nbytes for store in earlier):
-            self._cache_warning.check(end.scheme, [end.state.store])
+        if all(other.nbytes < store.nbytes for other in self._list_stores(sender.edge)):
+            self._cache_warning.check(sender.scheme, [store])
 
     def report(self) -> dict[str, int]:
         """Return what this rank has sent since the links were created, evaluation included.
@@ -186,24 +200,19 @@ class LinkCoder:
         Returns:
             A dictionary with ``sent_bytes`` for all messages and their headers, and
             ``uncompressed_bytes`` for the same tensors as PyTorch would send them. Of the bytes
-            sent, ``forward_bytes`` are activations and ``backward_bytes`` their gradients. ``rows``
-            is the number of rows that were sent in training by a scheme with a cache, and
-            ``revisits`` the number of those that were found in it. ``cache_bytes`` is the present
-            size of this rank's caches.
+            sent, ``forward_bytes`` are activations, ``backward_bytes`` their gradients, and
+            ``exact_bytes`` all other tensors, which arrive unchanged. ``rows`` is the number of
+            rows that were sent in training by a scheme with a cache, and ``revisits`` the number
+            of those that were found in it. ``cache_bytes`` is the present size of this rank's
+            caches.
         """
-        totals = dict.fromkeys(["sent", "uncompressed", "forward", "backward"], 0)
-        for counters in self._counters.values():
-            link = counters.report()
-            sent = link["sent_bytes"] + link["evaluation_sent_bytes"]
-            totals["sent"] += sent
-            totals["uncompressed"] += link["uncompressed_bytes"]
-            totals["uncompressed"] += link["evaluation_uncompressed_bytes"]
-            if counters.direction in totals:
-                totals[counters.direction] += sent
-        stores = [end.state.store for end in self._ends.values()]
-        totals["cache"] = sum(store.nbytes for store in stores if store is not None)
-        report = {f"{name}_bytes": nbytes for name, nbytes in totals.items()}
-        return report | {name: self._visits[name] for name in ("rows", "revisits")}
+        totals: collections.Counter[str] = collections.Counter()
+        for name, edge in list(self._edges.items()):
+            totals.update(edge.outgoing.totals)
+            totals[_REPORTED[name.sends]] += edge.outgoing.totals["sent_bytes"]
+        totals["cache_bytes"] = sum(store.nbytes for store in self._list_stores())
+        keys = "sent_bytes", "uncompressed_bytes", *_REPORTED.values(), "cache_bytes"
+        return {key: totals[key] for key in (*keys, "rows", "revisits")}
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's caches and counts of messages. Call it between two steps.
@@ -214,8 +223,12 @@ class LinkCoder:
         """
         with compute_on_host():
             ends = tuple(
-                (name.is_sender, name.peer, *map(int, name.stream), end.state_dict())
-                for name, end in self._ends.items()
+                (
+                    *(link.role == "sender", peer, int(link.direction), link.edge, number),
+                    link.save_stream(number),
+                )
+                for peer, link in self._iter_links()
+                for number in link.progress
             )
         # A checkpoint treats a tuple as one value. Tensors would have to have their sizes already
         # before they are loaded.
@@ -233,7 +246,7 @@ class LinkCoder:
         Raises:
             ValueError: If ``state`` is not such a result. Nothing has changed.
         """
-        ends = {}
+        streams = []
         try:
             forward, ram, layout, saved_ends = state[_name_rank()]
             if (scheme(forward), layout) != (self.forward_scheme, self._layout) or ram > self._ram:
@@ -244,15 +257,20 @@ class LinkCoder:
                 )
                 saved_ends = ()
             for is_sender, peer, direction, edge, number, tensors in saved_ends:
-                name = _EndName(is_sender, peer, Stream(Direction(direction), edge, number))
+                sends = Direction(direction) if is_sender else _OPPOSITE[direction]
+                ends = self._get_edge(peer, edge, sends)
+                link = ends.outgoing if is_sender else ends.incoming
                 with compute_on_host():
-                    ends[name] = self._make_end(name)
-                    ends[name].load_state_dict({key: x.cpu() for key, x in tensors.items()})
+                    streams.append((link, number, link.read_stream(tensors)))
         except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
             raise ValueError(
                 f"this is not a state of the links of {_name_rank()}: {error!r}"
             ) from error
-        self._ends = ends
+        for _, other in self._iter_links():
+            other.progress.clear()
+            other.states.clear()
+        for link, number, saved in streams:
+            link.add_stream(number, *saved)
 
 
 def _name_rank() -> str:
@@ -263,7 +281,7 @@ def _check_schemes(forward: Scheme, backward: Scheme) -> None:
     """Raise SpecError for a scheme that needs to know more of a step than its single messages."""
     if forward.shared_mask is not None:
         raise SpecError(f"forward {forward}: mask=shared is for gradients")
-    if forward.by_activations and not isinstance(forward, Value):
+    if forward.by_activations:
         raise SpecError(f"forward {forward}: by=activation is for gradients")
     unknown = sorted(forward.required_context - {"token"})
     if unknown:

@@ -5,61 +5,53 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import functools
 import threading
+import typing
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
-from thinwire import frame
 from thinwire.data_parallel.reducer import connect
-from thinwire.frame import Direction, Place
 from thinwire.network import Transport, TransportError
 from thinwire.pipeline.assembly import group_ranks
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
-from thinwire.pipeline.drop_in.inbox import Inbox, send_frame
-from thinwire.pipeline.drop_in.samples import Samples, identify_samples
-from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.drop_in.kinds import Labeller, TensorKind
+from thinwire.pipeline.drop_in.mailbox import Lane, Mailbox
+from thinwire.pipeline.drop_in.samples import identify_samples
+from thinwire.pipeline.drop_in.stream import Arrival, Label
 from thinwire.pipeline.references import RAM
-from thinwire.pipeline.tensors import compute_on_host, is_compressible, is_mask
+from thinwire.pipeline.tensors import compute_on_host
 from thinwire.schemes import scheme
+from thinwire.utils import devices
 from thinwire.utils._torch_internals import get_group_timeout
 from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import LinkError, SpecError, get_reason
 
-#: ``Control`` has the first channels. The second of these is for the gradients of a schedule.
-CHANNELS = (16, 17)
+#: The version of the messages. Ranks with different ones would wait for each other.
+_PROTOCOL = 2
 _DRAIN_SECONDS = 1.0
-#: Space in a frame for the sample ids and the tokens, and for the maps of predictions.
-_SIDE_BYTES = 1 << 28
-_RECEIVED_AHEAD = (
-    "rank %d has received several micro-batches before it sends one on, so its activations may be "
-    "coded against those of other samples, and lose precision; call links.see(received) before "
-    "sending those of each"
-)
 
 
 @dataclasses.dataclass(eq=False)
 class Receive:
-    """A receive that was started. ``stream`` and ``samples`` are set when it is complete."""
+    """A receive that was started. ``arrival`` is set when it is complete."""
 
     into: Tensor
     peer: int
-    channel: int
-    stream: Stream | None = None
-    samples: Samples | None = None
+    lane: Lane
+    arrival: Arrival | None = None
 
 
 @dataclasses.dataclass
 class _Queue:
-    """The receives from one peer on one channel that are not complete yet, the oldest first."""
+    """The receives from one peer in one lane that are not complete yet, the oldest first."""
 
-    inbox: Inbox
     receives: collections.deque[Receive] = dataclasses.field(default_factory=collections.deque)
     #: DualPipeV may run a forward and a backward pass in two threads.
     lock: threading.Lock = dataclasses.field(default_factory=threading.Lock)
@@ -86,16 +78,15 @@ class Links(LinkCoder):
     ``torch.distributed``, the messages between two ranks are received in the order in which they
     were sent, into tensors of their size and dtype. Tensors may be on any device.
 
-    The links tell what a tensor is:
+    Unless a send names the ``kind`` of its tensor, the links compress only what they recognize:
 
-    * An activation is a float tensor that requires a gradient, that has the width of an earlier
-      activation, or that is the first after ``see`` or after an activation was received. It belongs
-      to that micro-batch. Under ``torch.no_grad()``, one without a gradient changes no cache.
-    * A gradient is a float tensor that requires none, and goes to a rank from which an activation
-      of its width has come.
-    * Integers, attention masks, tensors of fewer than 64 values and all other tensors arrive
-      unchanged, and so does a tensor with an infinity or a NaN. Send a float table after the
-      activations, or with ``torch.distributed`` itself.
+    * An activation requires a gradient, or is a detached copy of a tensor that does. Under
+      ``torch.no_grad()``, it has the place after ``see`` that an activation had in training, and
+      changes no cache. A stage's only float tensor is one from the second micro-batch on.
+    * A gradient is the ``grad`` of a received tensor. It may also be a copy, if it has the size of
+      an activation that has come from its receiver and was not answered yet.
+    * All other tensors arrive unchanged. So do attention masks, tensors of fewer than 64 values,
+      and those with an infinity or a NaN, whatever their kind.
 
     Args:
         group: The process group of the pipeline. Default: the default process group.
@@ -145,33 +136,27 @@ class Links(LinkCoder):
         if isinstance(deadline, timedelta):
             deadline = deadline.total_seconds()
         self._deadline = get_group_timeout(group) if deadline is None else deadline
-        try:
-            with compute_on_host():
-                self._transport = connect(group, transport, self._deadline)
-        except LinkError as error:
-            advice = "all ranks of a pipeline must call compress_pipeline, or create Links"
-            raise LinkError(f"{error}; {advice}") from error
+        advice = "all ranks of a pipeline must call compress_pipeline, or create Links"
+        with compute_on_host():
+            self._transport = connect(group, transport, self._deadline, advice)
         self._ranks: Sequence[int] = range(self._transport.size)
         if dist.is_initialized():
             self._ranks = group_ranks(group)
         self._rank = self._ranks[self._transport.address]
         # They are compared before they are checked, so that no rank fails alone.
         specs = {"forward": _normalize_spec(forward), "backward": _normalize_spec(backward)}
-        settings = {"num_stages": len(self._ranks), **(settings or {})}
+        settings = {"protocol": _PROTOCOL, "num_stages": len(self._ranks), **(settings or {})}
         self._compare_settings({**specs, "ram": ram, "seed": seed, **settings})
         layout = f"{settings['num_stages']} stages on the ranks {list(self._ranks)}"
         super().__init__(forward, backward, ram, seed, layout, self._transport.bytes_a_message)
-        self._queues: dict[tuple[int, int], _Queue] = {}
+        self._mailbox = Mailbox(self._transport, self._deadline)
+        # A thread that is still waiting in gloo when Python exits would abort the process.
+        self._stop = weakref.finalize(self, self._mailbox.stop)
+        self._queues: dict[tuple[int, Lane], _Queue] = collections.defaultdict(_Queue)
         self._failure: str | None = None
-        # The micro-batch to which the next activation belongs, and that activation's stream.
-        self._samples: Samples | None = None
-        self._next = Stream(Direction.FORWARD)
-        #: Whether a micro-batch was received while the one before it had not been sent on.
-        self._has_received_ahead = False
-        #: By storage and offset, the stream and the samples that a tensor was last received with.
-        self._origins = WeakIdKeyDictionary()
-        #: The streams of activations and gradients, by their receiver and their form.
-        self._known_streams: dict[tuple[Any, ...], Stream] = {}
+        self._labeller = Labeller(self._transport.address, self.origins, self.warnings)
+        #: The group that the caller has named, by the function and the global rank of the peer.
+        self._groups: dict[tuple[str, int], dist.ProcessGroup] = {}
 
     def _compare_settings(self, settings: Mapping[str, Any]) -> None:
         names = [f"rank {rank}" for rank in self._ranks]
@@ -206,96 +191,100 @@ class Links(LinkCoder):
         Raises:
             ValueError: If the scheme predicts from tokens, and the input is a float tensor.
         """
-        self._has_received_ahead = False
-        stream, samples = self._find_origin(inputs)
-        if stream is not None and stream.direction == Direction.FORWARD:
-            self._samples = samples
-            self._next = Stream(Direction.FORWARD, stream.edge + 1)
+        origin = self.origins.find(inputs)
+        if origin is not None and origin[1].is_part_of_microbatch:
+            self._labeller.resume_microbatch(*origin)
             return
         with self.broadcast_errors(), compute_on_host():
-            self._samples = identify_samples(inputs, self.forward_scheme)
-        self._next = Stream(Direction.FORWARD)
+            self._labeller.begin_microbatch(identify_samples(inputs, self.forward_scheme))
 
-    def isend(self, tensor: Tensor, dst: int) -> _Work:
+    def isend(
+        self,
+        tensor: Tensor,
+        dst: int,
+        group: dist.ProcessGroup | None = None,
+        tag: int = 0,
+        *,
+        kind: TensorKind | None = None,
+    ) -> _Work:
         """Compress a tensor, and start to send it. The tensor may be changed at once.
 
         Args:
             tensor: The tensor to send.
             dst: The global rank of the receiver.
+            group: As in torch. Messages are matched by their order, so all that go from one rank
+                to another must name the same group, or none.
+            tag: It must be 0.
+            kind: ``"activation"``, ``"gradient"``, or ``"exact"`` for a tensor that must arrive
+                unchanged. By default, the links find out.
 
         Returns:
-            An object whose ``wait()`` blocks until all messages so far have left this process.
+            An object whose ``wait()`` blocks until this message has left the process. It then
+            arrives even if the process ends.
         """
-        stream = self._choose_stream(tensor, dst)
-        is_training = tensor.requires_grad or torch.is_grad_enabled()
-        is_training = is_training or stream.direction == Direction.BACKWARD
-        samples = self._samples if stream.direction == Direction.FORWARD else None
-        if samples is not None and is_training and self._has_received_ahead:
-            self.warn_once(_RECEIVED_AHEAD, self._rank)
-        self.send_stream(tensor, dst, CHANNELS[0], stream, samples, is_training)
-        return _Work(self.flush)
+        with self.broadcast_errors():
+            self._check_matching("to", dst, group, tag)
+            if kind is not None and kind not in typing.get_args(TensorKind):
+                raise ValueError(f"kind={kind!r} is not one of {typing.get_args(TensorKind)}")
+            label = self._labeller.label(tensor, self._find_peer(dst), kind)
+        number = self.start_send(tensor, dst, label)
+        return _Work(functools.partial(self._finish_send, dst, number))
 
-    def _choose_stream(self, x: Tensor, dst: int) -> Stream:
-        form = _describe_form(x, dst)
-        known = self._known_streams.get(form)
-        if known and known.direction == Direction.BACKWARD and not x.requires_grad:
-            return known
-        is_expected = known or x.requires_grad or self._next.number == 0
-        if not (is_expected and is_compressible(x)) or is_mask(x):
-            return UNCOMPRESSED
-        stream = self._next
-        self._next = stream._replace(number=stream.number + 1)
-        if self._samples is None:  # Nothing then tells where a micro-batch begins.
-            stream = Stream(Direction.FORWARD, self._transport.address)
-        self._known_streams.setdefault(form, stream)
-        return stream
-
-    def irecv(self, tensor: Tensor, src: int) -> _Work:
+    def irecv(
+        self, tensor: Tensor, src: int, group: dist.ProcessGroup | None = None, tag: int = 0
+    ) -> _Work:
         """Start to receive a tensor.
 
         Args:
             tensor: The tensor to fill.
             src: The global rank of the sender.
+            group: As in ``isend``.
+            tag: It must be 0.
 
         Returns:
             An object whose ``wait()`` blocks until ``tensor`` is filled.
         """
-        receive = self.start_receive(tensor, src, CHANNELS[0])
-        queue = self._queues[receive.peer, receive.channel]
-        # As with torch's, the sender may wait for its send before this rank waits for the receive.
-        with compute_on_host():
-            queue.inbox.reserve([other.into.nbytes for other in queue.receives])
+        with self.broadcast_errors():
+            self._check_matching("from", src, group, tag)
+        receive = self.start_receive(tensor, src, Lane.MAIN)
 
         def finish() -> None:
-            stream = self.finish_receive(receive)
-            if stream.direction == Direction.FORWARD:
-                following = Stream(Direction.FORWARD, stream.edge + 1)
-                if stream.number == 0:
-                    self._has_received_ahead = self._next == following
-                self._samples = receive.samples
-                self._next = following
-                gradients = Stream(Direction.BACKWARD, stream.edge)
-                self._known_streams[_describe_form(tensor, src)] = gradients
+            self._labeller.note_arrival(tensor, receive.peer, self.finish_receive(receive))
 
         return _Work(finish)
 
-    def send(self, tensor: Tensor, dst: int) -> None:
+    def send(
+        self,
+        tensor: Tensor,
+        dst: int,
+        group: dist.ProcessGroup | None = None,
+        tag: int = 0,
+        *,
+        kind: TensorKind | None = None,
+    ) -> None:
         """Compress and send a tensor, and block until it has left this process.
 
         Args:
             tensor: The tensor to send.
             dst: The global rank of the receiver.
+            group: As in ``isend``.
+            tag: It must be 0.
+            kind: As in ``isend``.
         """
-        self.isend(tensor, dst).wait()
+        self.isend(tensor, dst, group, tag, kind=kind).wait()
 
-    def recv(self, tensor: Tensor, src: int) -> None:
+    def recv(
+        self, tensor: Tensor, src: int, group: dist.ProcessGroup | None = None, tag: int = 0
+    ) -> None:
         """Receive a tensor, and block until it has arrived.
 
         Args:
             tensor: The tensor to fill.
             src: The global rank of the sender.
+            group: As in ``isend``.
+            tag: It must be 0.
         """
-        self.irecv(tensor, src).wait()
+        self.irecv(tensor, src, group, tag).wait()
 
     def batch_isend_irecv(self, p2p_op_list: Sequence[dist.P2POp]) -> list[_Work]:
         """Start several sends and receives, as ``torch.distributed.batch_isend_irecv`` does.
@@ -306,83 +295,88 @@ class Links(LinkCoder):
         Returns:
             An object with ``wait()`` for each operation.
         """
-        if any(op.tag for op in p2p_op_list):
-            raise ValueError("tw.Links matches messages by their order, and accepts no tags")
-        starts = [self.isend if op.op is dist.isend else self.irecv for op in p2p_op_list]
-        return [start(op.tensor, op.peer) for start, op in zip(starts, p2p_op_list, strict=True)]
+        works = []
+        for op in p2p_op_list:
+            start = self.isend if op.op is dist.isend else self.irecv
+            works.append(start(op.tensor, op.peer, op.group, op.tag))
+        return works
 
     def close(self) -> None:
-        """Release the transport. Nothing can be sent or received afterwards."""
+        """Let the last messages leave, and release the transport. The links end with it."""
         self._failure = self._failure or "they were closed"
+        self._stop()
         self._queues.clear()
         self._transport.close()
+
+    def _check_matching(
+        self, direction: str, rank: int, group: dist.ProcessGroup | None, tag: int
+    ) -> None:
+        """Raise ValueError if torch would match a message by anything but its order."""
+        if tag:
+            raise ValueError("tw.Links matches messages by their order, and accepts no tags")
+        if group is not None and self._groups.setdefault((direction, rank), group) is not group:
+            raise ValueError(
+                f"tw.Links matches messages by their order, but those {direction} rank {rank} name "
+                "different groups; if both ranks have them in the same order, name only one"
+            )
 
     # Sending and receiving.
 
     @internal
-    def send_stream(
-        self,
-        x: Tensor,
-        dst: int,
-        channel: int,
-        stream: Stream,
-        samples: Samples | None,
-        is_training: bool,
-    ) -> None:
-        """Start to send a message of ``stream``."""
-        with self.broadcast_errors(f"to rank {dst}"), compute_on_host():
+    def start_send(self, x: Tensor, dst: int, label: Label) -> int:
+        """Start to send a tensor, and return the number of its message."""
+        with self.broadcast_errors(f"to rank {dst}"):
             peer = self._find_peer(dst)
-            # A table that is only passed on stays exact, though it may require a gradient by now.
-            if stream.direction == Direction.FORWARD and self._find_origin(x)[0] == UNCOMPRESSED:
-                stream = UNCOMPRESSED
-            data = self.encode(x, peer, stream, samples, is_training)
-            for (source, _), queue in self._queues.items():
-                if source == peer:  # It is still running, since it has to receive this message.
-                    queue.inbox.post_ahead()
-            send_frame(self._transport, peer, channel, data)
+            return self._mailbox.send(peer, self.encode(x, peer, label))
+
+    def _finish_send(self, dst: int, number: int | None) -> None:
+        with self.broadcast_errors(f"to rank {dst}"):
+            self._mailbox.wait_until_sent(self._find_peer(dst), number)
 
     @internal
     def flush(self) -> None:
         """Wait until all messages have left this process."""
-        with self.broadcast_errors("to another rank"):
-            self._transport.flush(self._deadline)
+        for peer in self._mailbox.list_peers():
+            self._finish_send(self._ranks[peer], None)
 
     @internal
-    def start_receive(self, into: Tensor, src: int, channel: int) -> Receive:
+    def start_receive(self, into: Tensor, src: int, lane: Lane) -> Receive:
         """Take a place in the order of the messages from ``src``."""
         with self.broadcast_errors():
-            peer = self._find_peer(src)
-        if (peer, channel) not in self._queues:
-            self._queues[peer, channel] = _Queue(Inbox(self._transport, peer, channel))
-        receive = Receive(into, peer, channel)
-        self._queues[peer, channel].receives.append(receive)
+            receive = Receive(into, self._find_peer(src), lane)
+        self._queues[receive.peer, lane].receives.append(receive)
+        self._mailbox.expect(receive.peer, lane)
         return receive
 
     @internal
-    def finish_receive(self, receive: Receive) -> Stream:
-        """Complete a receive and all that are ahead of it, and return its stream."""
-        with self.broadcast_errors(f"from rank {self._ranks[receive.peer]}"), compute_on_host():
-            queue = self._queues[receive.peer, receive.channel]
-            with queue.lock:
-                while receive.stream is None:
-                    first = queue.receives.popleft()
-                    max_bytes = 8 * first.into.nbytes + _SIDE_BYTES
-                    data = queue.inbox.receive_frame(max_bytes, self._deadline)
-                    try:
-                        first.stream, first.samples = self.decode(data, first.peer, first.into)
-                    except ValueError as error:
-                        raise TransportError(str(error)) from error
-                    by_offset = self._origins.setdefault(first.into.untyped_storage(), {})
-                    by_offset[first.into.storage_offset()] = first.stream, first.samples
-        return receive.stream
+    def finish_receive(self, receive: Receive) -> Arrival:
+        """Complete a receive and all that are ahead of it."""
+        queue = self._queues[receive.peer, receive.lane]
+        with self.broadcast_errors(f"from rank {self._ranks[receive.peer]}"), queue.lock:
+            while receive.arrival is None:
+                first = queue.receives.popleft()
+                place, sections, _ = self._mailbox.take(first.peer, first.lane)
+                try:
+                    first.arrival = self.decode(place, sections, first.peer, first.into)
+                except ValueError as error:
+                    raise TransportError(str(error)) from error
+        return receive.arrival
 
-    def _find_origin(self, x: Any) -> tuple[Stream | None, Samples | None]:
-        """Return the stream and the samples of a tensor that was received, or of a view of it."""
-        if not isinstance(x, Tensor) or x.is_sparse:
-            return None, None
-        by_offset: dict[int, tuple[Stream | None, Samples | None]]
-        by_offset = self._origins.get(x.untyped_storage(), {})
-        return by_offset.get(int(x.storage_offset()), (None, None))
+    @internal
+    def meet(self, peer: int) -> None:
+        """Wait until the rank at this place in the group calls this too, or any rank has failed."""
+        with self.broadcast_errors(f"from rank {self._ranks[peer]}"):
+            self._mailbox.send(peer, b"")
+            self._mailbox.expect(peer, Lane.MEETING)
+            self._mailbox.take(peer, Lane.MEETING)
+
+    @internal
+    def meet_all(self) -> None:
+        """Wait until all ranks call this, or one has failed. Only neighbours need a connection."""
+        place = self._transport.address
+        for peer in (place - 1, place + 1, place + 1, place - 1):
+            if 0 <= peer < len(self._ranks):
+                self.meet(peer)
 
     def _find_peer(self, rank: int) -> int:
         """Return the transport's address of a global rank."""
@@ -400,6 +394,8 @@ class Links(LinkCoder):
         if self._failure is not None:
             raise LinkError(f"the links of rank {self._rank} have ended: {self._failure}")
         try:
+            self._mailbox.check()
+            devices.refuse_graph_capture()
             try:
                 yield
             except TransportError as error:
@@ -408,18 +404,11 @@ class Links(LinkCoder):
                 ) from error
         except BaseException as error:
             if self._failure is None:
-                self._abort(*get_reason(error, self._rank))
+                kind, self._failure = get_reason(error, self._rank)
+                with compute_on_host():
+                    self._mailbox.abort(kind, self._failure)
+                self._transport.drain(_DRAIN_SECONDS)
             raise
-
-    def _abort(self, kind: str, reason: str) -> None:
-        self._failure = reason
-        with compute_on_host():
-            data = b"".join(frame.build(Place(), [frame.abort_section(kind, reason)]))
-            for peer, rank in enumerate(self._ranks):
-                for channel in CHANNELS if rank != self._rank else ():
-                    with contextlib.suppress(TransportError):  # A rank that is gone need not know.
-                        send_frame(self._transport, peer, channel, data)
-        self._transport.drain(_DRAIN_SECONDS)
 
 
 def _normalize_spec(spec: str) -> str:
@@ -428,8 +417,3 @@ def _normalize_spec(spec: str) -> str:
         return str(scheme(str(spec)))
     except SpecError:
         return str(spec)
-
-
-def _describe_form(x: Tensor, peer: int) -> tuple[Any, ...]:
-    """Return what the tensors of a stream have in common, whatever their rows and positions."""
-    return peer, x.dim(), x.shape[-1:], x.dtype

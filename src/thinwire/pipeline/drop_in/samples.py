@@ -115,8 +115,10 @@ def has_positions_first(x: Tensor, samples: Samples | None) -> bool:
     return x.shape[0] != len(samples.ids) == x.shape[1]
 
 
-def divide_into_rows(x: Tensor, samples: Samples | None) -> Tensor:
+def put_rows_first(x: Tensor, samples: Samples | None) -> Tensor:
     """Return ``x`` with a row for each sample, or as a single row if they can't be told apart."""
+    if has_positions_first(x, samples):
+        return x.transpose(0, 1)
     if x.dim() < 2:
         return x.reshape(1, -1)
     if samples is None or len(x) == len(samples.ids):

@@ -7,6 +7,7 @@ these operations on the links instead, and give the schedule none. The buffers s
 from __future__ import annotations
 
 import collections
+import contextlib
 import functools
 from collections.abc import Callable
 from datetime import timedelta
@@ -20,12 +21,16 @@ from thinwire.frame import Direction
 from thinwire.network import Transport
 from thinwire.pipeline import engine, torch_internals
 from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD
-from thinwire.pipeline.drop_in.links import CHANNELS, Links, Receive
+from thinwire.pipeline.drop_in.evidence import ActivationFinder, DataFlow
+from thinwire.pipeline.drop_in.links import Links, Receive
+from thinwire.pipeline.drop_in.mailbox import Lane
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
-from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.drop_in.stream import Arrival, Flag, Label, Stream
 from thinwire.pipeline.references import RAM
 from thinwire.pipeline.stage import PipelineStage
-from thinwire.pipeline.tensors import ActivationFinder, compute_on_host
+from thinwire.pipeline.tensors import compute_on_host
+from thinwire.schemes import Value
+from thinwire.schemes.base import RAW
 from thinwire.utils._torch_internals import list_tensors
 
 _HOOKS = (
@@ -48,7 +53,7 @@ def compress_pipeline(
 
     The script keeps its stages, and goes on calling ``schedule.step`` and ``schedule.eval``. A
     sample is recognized by a hash of its row in the first stage's input. The outputs of a stage
-    that require a gradient are compressed, and others such as masks arrive unchanged.
+    that are computed from weights are compressed, and others such as masks arrive unchanged.
 
     This function is collective: all ranks of the pipeline must call it, with the same arguments.
 
@@ -101,6 +106,8 @@ def compress_pipeline(
     )
     if _needs_host(stages[0]):
         torch_internals.start_on_host(schedule)
+    # torch waits for its own messages where no failure reaches it, so it must not wait long.
+    torch_internals.announce_messages(schedule, links.meet_all, links.meet)
     samples: dict[int, Samples | None] = {}
     for stage in stages:
         hooks = _StageHooks(stage, links, samples)
@@ -156,15 +163,16 @@ class _StageHooks:
         self._stage = stage
         self._links = links
         self._samples = samples
-        self._finder = ActivationFinder()
+        self._finder = ActivationFinder(links.origins)
         # These are by micro-batch.
         self._inputs: dict[int, list[Receive]] = collections.defaultdict(list)
         self._gradients: dict[int, list[Receive]] = collections.defaultdict(list)
         self._activations: dict[int, set[int]] = {}
+        self._unanswered: dict[int, list[Arrival]] = {}
 
     def get_fwd_recv_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:
         for op in original(fwd_chunk_id):
-            receive = self._links.start_receive(op.tensor, op.peer, CHANNELS[0])
+            receive = self._links.start_receive(op.tensor, op.peer, Lane.MAIN)
             self._inputs[fwd_chunk_id].append(receive)
         return []
 
@@ -177,41 +185,57 @@ class _StageHooks:
         *rest: Any,
         **options: Any,
     ) -> Any:
+        received = []
+        self._unanswered[fwd_chunk_id] = []
         for receive in self._inputs.pop(fwd_chunk_id, ()):
-            self._links.finish_receive(receive)
-            if receive.samples is not None:
-                self._samples[fwd_chunk_id] = receive.samples
+            arrival = self._links.finish_receive(receive)
+            if arrival.samples is not None:
+                self._samples[fwd_chunk_id] = arrival.samples
+            if not arrival.stream.is_exact:
+                received.append(receive.into)
+                self._unanswered[fwd_chunk_id].append(arrival)
         if self._stage.is_first:
             # Keyword arguments often change between the visits of a sample, such as its weight.
             inputs = list_tensors(args) or kwargs
             with compute_on_host():
                 self._samples[fwd_chunk_id] = identify_samples(inputs, self._links.forward_scheme)
-        with self._links.broadcast_errors():  # Another schedule may run this stage too.
+        flow = DataFlow(received) if self._needs_trial() else None
+        # Another schedule may run this stage too.
+        with self._links.broadcast_errors(), flow or contextlib.nullcontext():
             output = original(fwd_chunk_id, args, kwargs, *rest, **options)
         if not self._stage.is_last:
             outputs = [output] if isinstance(output, Tensor) else output
-            self._activations[fwd_chunk_id] = self._finder.find_indices(outputs)
+            self._activations[fwd_chunk_id] = self._finder.find_indices(outputs, flow)
         return output
+
+    def _needs_trial(self) -> bool:
+        """Return whether only a trial can tell the activations among the stage's outputs."""
+        stage = self._stage
+        # A trial may take other kernels, and raw links promise torch's bits.
+        if self._links.forward_scheme == Value(RAW):
+            return False
+        if len(set(torch_internals.list_sent_outputs(stage))) < 2:
+            return False
+        is_trained = any(parameter.requires_grad for parameter in stage.submod.parameters())
+        return self._finder.needs_trial(is_trained and torch.is_grad_enabled())
 
     def get_fwd_send_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:
         stage = self._stage
         activations = self._activations.pop(fwd_chunk_id, set())
         indices = torch_internals.list_sent_outputs(stage)
         for index, op in zip(indices, original(fwd_chunk_id), strict=True):
-            stream = UNCOMPRESSED
+            stream = Stream(Direction.CONTROL, stage.stage_index)
             if index in activations:
                 stream = Stream(Direction.FORWARD, stage.stage_index, index)
             # Later edges need the samples, even if this one has nothing to compress.
             has_samples = index in activations or not activations
             samples = self._samples.get(fwd_chunk_id) if has_samples else None
-            self._links.send_stream(
-                op.tensor, op.peer, CHANNELS[0], stream, samples, stage.has_backward
-            )
+            self._links.start_send(op.tensor, op.peer, Label(stream, samples, stage.has_backward))
         return []
 
     def get_bwd_recv_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
         for op in original(bwd_chunk_id):
-            receive = self._links.start_receive(op.tensor, op.peer, CHANNELS[1])
+            receive = self._links.start_receive(op.tensor, op.peer, Lane.RETURNING)
             self._gradients[bwd_chunk_id].append(receive)
         return []
 
@@ -224,7 +248,14 @@ class _StageHooks:
             return original(bwd_chunk_id, *args, **kwargs)
 
     def get_bwd_send_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
+        unanswered = self._unanswered.pop(bwd_chunk_id, [])
         for number, op in enumerate(original(bwd_chunk_id)):
-            stream = Stream(Direction.BACKWARD, self._stage.stage_index - 1, number)
-            self._links.send_stream(op.tensor, op.peer, CHANNELS[1], stream, None, is_training=True)
+            arrival = next((one for one in unanswered if one.fits(op.tensor)), None)
+            edge = self._stage.stage_index - 1
+            if arrival is not None:
+                unanswered.remove(arrival)
+                edge = arrival.stream.edge  # In a traced model, it may have skipped stages.
+            stream = Stream(Direction.BACKWARD, edge, number)
+            label = Label(stream, is_training=True, flags=Flag.RETURNING, answers=arrival)
+            self._links.start_send(op.tensor, op.peer, label)
         return []

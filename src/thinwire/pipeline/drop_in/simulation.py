@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -10,12 +11,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from thinwire import frame
 from thinwire.frame import Direction
 from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
+from thinwire.pipeline.drop_in.evidence import ActivationFinder, DataFlow
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
-from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Arrival, Label, Stream
 from thinwire.pipeline.references import RAM
-from thinwire.pipeline.tensors import ActivationFinder, compute_on_host
+from thinwire.pipeline.tensors import compute_on_host
+from thinwire.utils import devices
 from thinwire.utils._torch_internals import (
     forward_hooks,
     is_in_backward,
@@ -24,7 +28,8 @@ from thinwire.utils._torch_internals import (
     tree_unflatten,
 )
 
-_Crossing = Callable[[Tensor], Tensor]
+#: Returns a tensor as its receiver has it, and how it has arrived.
+_Carry = Callable[[Tensor, Label], tuple[Tensor, Arrival]]
 
 
 def simulate_links(
@@ -105,7 +110,9 @@ class SimulatedLinks(LinkCoder):
     ) -> None:
         super().__init__(forward, backward, ram, seed, f"the cuts {list(cuts)}")
         self._names = list(cuts)
-        self._finders = [ActivationFinder() for _ in cuts]
+        self._finders = [ActivationFinder(self.origins) for _ in cuts]
+        self._flow: DataFlow | None = None
+        self._trial = contextlib.ExitStack()
         self._samples: Samples | None = None
         #: How often each cut has run in this call of the model.
         self._calls: collections.Counter[int] = collections.Counter()
@@ -115,7 +122,8 @@ class SimulatedLinks(LinkCoder):
         for index, cut in enumerate(cuts.values()):
             cross = _Hook(functools.partial(self._cross_cut, index))
             self._hooks.append(cut.register_forward_hook(cross))
-        self._hooks.append(model.register_forward_hook(_Hook(self._end_microbatch)))
+        end = _Hook(self._end_microbatch)
+        self._hooks.append(model.register_forward_hook(end, always_call=True))
 
     def close(self) -> None:
         """Remove the links from the model."""
@@ -123,14 +131,22 @@ class SimulatedLinks(LinkCoder):
             hook.remove()
 
     def _begin_microbatch(self, model: nn.Module, args: Any, kwargs: Any) -> None:
+        devices.refuse_graph_capture()
         with compute_on_host():
             self._samples = identify_samples(list_tensors(args) or kwargs, self.forward_scheme)
         self._calls.clear()
+        if any(finder.needs_trial(expects_gradients=False) for finder in self._finders):
+            is_frozen = not all(parameter.requires_grad for parameter in model.parameters())
+            if is_frozen or not torch.is_grad_enabled() or not self._unchecked:
+                self._flow = DataFlow()
+                self._trial.enter_context(self._flow)
 
     def _end_microbatch(self, model: nn.Module, args: Any, output: Any) -> None:
+        self._trial.close()
+        self._flow = None
         self._samples = None
-        if self._unchecked:
-            self.warn_once(
+        if self._unchecked and output is not None:  # It is None after an exception.
+            self.warnings.log_once(
                 "the model's first call has not run the cuts %s, so nothing was compressed there",
                 sorted(self._unchecked),
             )
@@ -153,27 +169,24 @@ class SimulatedLinks(LinkCoder):
         places = [place for place, x in enumerate(leaves) if isinstance(x, Tensor)]
         tensors = [leaves[place] for place in places]
         trained = [number for number, x in enumerate(tensors) if x.requires_grad]
-        compressed = self._finders[index].find_indices(tensors)
+        compressed = self._finders[index].find_indices(tensors, self._flow)
         for number in sorted(compressed.union(trained)):
             activations = UNCOMPRESSED
             if number in compressed:
                 activations = Stream(Direction.FORWARD, edge, number)
             # A stage numbers only the gradients that it sends.
             gradients = Stream(Direction.BACKWARD, edge, sum(other < number for other in trained))
-            leaves[places[number]] = _Link.apply(  # type: ignore[no-untyped-call]
-                tensors[number],
-                functools.partial(self._carry, activations, self._samples, torch.is_grad_enabled()),
-                functools.partial(self._carry, gradients, None, True),
-            )
+            label = Label(activations, self._samples, torch.is_grad_enabled())
+            crossed = _Link.apply(tensors[number], self._carry, label, gradients)  # type: ignore[no-untyped-call]
+            leaves[places[number]] = crossed
+            if self._flow is not None and number in compressed:
+                self._flow.add([crossed])
         return tree_unflatten(leaves, structure)
 
-    def _carry(
-        self, stream: Stream, samples: Samples | None, is_training: bool, x: Tensor
-    ) -> Tensor:
-        """Return ``x`` as the receiver of ``stream`` has it."""
+    def _carry(self, x: Tensor, label: Label) -> tuple[Tensor, Arrival]:
         received = torch.empty_like(x)
-        self.decode(self.encode(x, 0, stream, samples, is_training), 0, received)
-        return received
+        place, sections = frame.parse(self.encode(x, 0, label))
+        return received, self.decode(place, sections, 0, received)
 
 
 class _Hook:
@@ -190,13 +203,15 @@ class _Hook:
 
 
 class _Link(torch.autograd.Function):
-    """Applies one function to a tensor, and another to its gradient."""
+    """Carries a tensor over one link, and its gradient over the link of ``gradients``."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, send_forward: _Crossing, send_back: _Crossing) -> Tensor:
-        ctx.send_back = send_back
-        return send_forward(x)
+    def forward(ctx: Any, x: Tensor, carry: _Carry, label: Label, gradients: Stream) -> Tensor:
+        received, arrival = carry(x, label)
+        ctx.carry = carry
+        ctx.label = Label(gradients, is_training=True, answers=arrival)
+        return received
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
-        return ctx.send_back(gradient), None, None
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None, None]:
+        return ctx.carry(gradient, ctx.label)[0], None, None, None

@@ -36,9 +36,9 @@ class Edge(Generic[Outgoing, Incoming]):
         # Activations that arrive decide how their gradients are encoded, and gradients that arrive
         # teach the sender of the activations.
         incoming.listener = outgoing.observe
-        self._share_states()
+        self.share_states()
 
-    def _share_states(self) -> None:
+    def share_states(self) -> None:
         """Give the backward link what was sent forward, if both of its ends need that."""
         forward: Coder = self.outgoing
         backward: Coder = self.incoming
@@ -57,4 +57,4 @@ class Edge(Generic[Outgoing, Incoming]):
         for link in self.links:
             link.set_scheme(forward if link.direction == Direction.FORWARD else backward)
         self.outgoing.counters.codec = str(self.outgoing.scheme)
-        self._share_states()
+        self.share_states()

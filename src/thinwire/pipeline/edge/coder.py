@@ -88,5 +88,7 @@ class Coder:
         else:
             assert state is not None
             state.begin_step([visit])
-            yield state, 0
-            state.end_step()
+            try:
+                yield state, 0
+            finally:  # Both ends take this step, also if the scheme refuses the values.
+                state.end_step()

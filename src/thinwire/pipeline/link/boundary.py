@@ -40,6 +40,8 @@ class Boundary:
     If a stage's activation has its rows elsewhere, ``rows_first`` describes it as its links see it,
     and ``declared`` leads back from there. It is [tokens, width] or [1, tokens, width] in the stage
     if it ``is_folded``, and otherwise [positions, rows, …].
+
+    A first tensor without a gradient ``is_doubtful`` if another could as well be the activation.
     """
 
     index: int
@@ -52,6 +54,7 @@ class Boundary:
     rows_first: Boundary | None = None
     declared: Boundary | None = None
     is_folded: bool = False
+    is_doubtful: bool = False
 
     @property
     def coded(self) -> bool:
@@ -60,7 +63,7 @@ class Boundary:
         Masks (possibly holding -inf), tables and integer tensors would wreck a scale: they travel
         as they are.
         """
-        is_hidden = self.index == 0 or self.requires_grad
+        is_hidden = self.requires_grad or (self.index == 0 and not self.is_doubtful)
         if self.layout is not None:
             is_hidden = self.layout.is_hidden
         return self.dtype.is_floating_point and self.batched and is_hidden
@@ -94,14 +97,14 @@ class Boundary:
 
     def is_unarranged(self, shape: tuple[int, ...]) -> bool:
         """Return whether a message holds the stage's own tensor, behind two dimensions of 1."""
-        return self.declared is not None and len(shape) == len(self.declared.shape) + 2
+        return len(shape) == len((self.declared or self).shape) + 2
 
     def restore_layout(self, y: Tensor | None) -> Tensor | None:
         """Return a decoded tensor as its stage takes it, and contiguous as torch delivers it."""
+        if y is not None and self.is_unarranged(y.shape):
+            return y[0, 0]
         if y is None or self.declared is None:
             return y
-        if self.is_unarranged(y.shape):
-            return y[0, 0]
         if self.is_folded:
             return y.reshape(*self.declared.shape[:-2], -1, y.shape[-1])
         return y.transpose(0, 1).contiguous()

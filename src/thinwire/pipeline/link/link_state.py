@@ -130,6 +130,11 @@ class LinkEnd(Coder, ABC):
         """The pass of a probe that this step is, on a link that carries activations."""
         return self.plan.probe if self.place.direction == Direction.FORWARD else None
 
+    def may_hold_mask(self, boundary: Boundary) -> bool:
+        """Return whether a tensor is compressed on a guess, and could be a bias with a mask."""
+        is_guessed = boundary.coded and boundary.layout is None and len(self.boundaries) > 1
+        return is_guessed and self.place.direction == Direction.FORWARD
+
     def locate_tensor(self, boundary: Boundary) -> TensorPlace:
         """Return the place under which a probe keeps a tensor of this end."""
         return self.role, self.place.edge, boundary.index
@@ -344,7 +349,7 @@ class LinkEnd(Coder, ABC):
         micro-batch in the widest dtype. Pages that no message reaches take no memory."""
         tensors = [b for b in self.boundaries if self.travels(b)]
         rows = max((b.shape[0] for b in tensors if b.batched), default=1)
-        payloads = sum(math.prod(b.shape) * max(8, b.dtype.itemsize) for b in tensors)
+        payloads = sum(_count_raw_bytes(b, b.shape) for b in tensors)
         return max(self.head_bytes(rows) + payloads + frame.CHECKSUM_BYTES, _MIN_RECEIVE)
 
     def get_channel(self, microbatch: int) -> int:
@@ -362,6 +367,8 @@ class LinkEnd(Coder, ABC):
                 shape = boundary.declared.shape
                 fallback = self.choose_fallback().row_nbytes(math.prod(shape), torch.float32)
                 limit = max(limit, fallback, self.payload_limit(boundary.declared, shape))
+            elif self.may_hold_mask(boundary):
+                limit = max(limit, _count_raw_bytes(boundary, boundary.shape))
             total += limit
         return max(total, _MIN_RECEIVE)
 
@@ -371,8 +378,7 @@ class LinkEnd(Coder, ABC):
         if boundary.coded and scheme != Value(RAW) and not self.plan.dense:
             most = scheme.told_nbytes(shape)
             return most + shape[0] * scheme.row_nbytes(math.prod(shape[1:]), torch.float32)
-        # the other end may use a wider dtype than this one
-        return math.prod(shape) * max(8, boundary.dtype.itemsize)
+        return _count_raw_bytes(boundary, shape)
 
     def head_bytes(self, rows: int) -> int:
         """Return the maximum size of a message before its payloads."""
@@ -384,6 +390,11 @@ class LinkEnd(Coder, ABC):
             f"{self.names.here}: no {self.tensor_kind} of micro-batch {microbatch} in step "
             f"{self.plan.step} {direction} {self.names.there}: {why}"
         )
+
+
+def _count_raw_bytes(boundary: Boundary, shape: tuple[int, ...]) -> int:
+    # The other end may use a wider dtype than this one.
+    return math.prod(shape) * max(8, boundary.dtype.itemsize)
 
 
 @functools.lru_cache(maxsize=64)

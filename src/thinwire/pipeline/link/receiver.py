@@ -201,8 +201,8 @@ class LinkReceiver(LinkEnd, Decoder):
             return None
         shape = head.shape
         most = self.plan.max_shape(boundary, microbatch)
-        if boundary.declared is not None and boundary.is_unarranged(shape):
-            most = (1, 1, *boundary.declared.shape)
+        if boundary.is_unarranged(shape):
+            most = (1, 1, *(boundary.declared or boundary).shape)
         if len(shape) != len(most) or any(d > m for d, m in zip(shape, most, strict=True)):
             raise FrameError(
                 f"boundary tensor {boundary.index} has shape {shape}; at most {most} was declared"

@@ -29,7 +29,7 @@ from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
-from thinwire.pipeline.tensors import has_masked_values, is_mask
+from thinwire.pipeline.tensors import has_attention_shape, has_masked_values, is_mask
 from thinwire.schemes import FastMessage, Scheme, Value, Visit
 from thinwire.schemes.base import RAW, check_finite
 from thinwire.schemes.mask import MaskEnd
@@ -67,7 +67,6 @@ class LinkSender(LinkEnd, Encoder):
         self.counters.value_bytes = _mean_value_bytes(list(filter(self.travels, self.boundaries)))
         self._unsent: set[int] = set()
         self._has_warned = False
-        self._has_warned_of_mask = False
         self._drafts: dict[int, _Draft] = {}
         #: Where the first non-finite gradient of this step occurred.
         self.nonfinite_at = ""
@@ -217,8 +216,10 @@ class LinkSender(LinkEnd, Encoder):
         elif not boundary.coded:
             payload = RAW.encode(x, out=out)
             sections = [Section(Kind.VALUE, "raw", x.dtype, tuple(x.shape), payload)]
+        elif self.may_hold_mask(boundary) and has_masked_values(x):
+            one_row = Visit(None, (x.numel(),), torch.zeros(1).long(), padded=False)
+            sections = _EXACT.sender().encode(x.detach()[None, None], 0, one_row, out)
         else:
-            self._warn_of_mask(boundary, x)
             try:
                 sections = self._compress_tensor(boundary, x.detach(), microbatch, out)
             except NonFiniteError as error:
@@ -240,18 +241,6 @@ class LinkSender(LinkEnd, Encoder):
             section.tensor = boundary.index
         return sections
 
-    def _warn_of_mask(self, boundary: Boundary, x: Tensor) -> None:
-        """Warn once if a tensor that is compressed beside the activation has a mask in it."""
-        is_guessed = boundary.layout is None and len(self.boundaries) > 1
-        is_lossy = self.place.direction == Direction.FORWARD and self.scheme != _EXACT
-        if is_guessed and is_lossy and not self._has_warned_of_mask and has_masked_values(x):
-            self._has_warned_of_mask = True
-            _LOG.warning(
-                "%s: boundary tensor %d seems to hold an attention mask, which %s ruins; hand the "
-                "mask over by itself, after the activation and without a gradient",
-                *(self.names.here, boundary.index, self.scheme),
-            )
-
     def _encode_rearranged(
         self, boundary: Boundary, x: Tensor, microbatch: int, out: Tensor | None
     ) -> list[Section]:
@@ -261,7 +250,8 @@ class LinkSender(LinkEnd, Encoder):
         seed = self.visit(boundary, microbatch, max_shape).seeds[:1]
         one_row = Visit(None, (x.numel(),), seed, padded=False)
         # Its layout was only guessed. It may be a learned bias with a mask, which must stay exact.
-        if self.place.direction == Direction.FORWARD and is_mask(x):
+        shown = x if arranged is None or has_attention_shape(x) else arranged
+        if self.place.direction == Direction.FORWARD and is_mask(shown):
             return self._encode_unarranged(_EXACT, x, one_row, out)
         with contextlib.suppress(NonFiniteError):
             if arranged is not None and self._can_use_scheme(boundary, arranged, microbatch):

@@ -231,6 +231,7 @@ def _remove_files(folder: Path, manifest: dict[str, Any], names: list[str]) -> N
     for name in names:
         del manifest["files"][name]
     manifest["pipeline"]["references"] = []
+    manifest["pipeline"].pop("plugins", None)
     # The manifest is replaced, since it may be a hard link to that of the whole shard.
     temporary = folder / f".{MANIFEST}.{os.getpid()}"
     _write_manifest(temporary, manifest)

@@ -1,0 +1,235 @@
+"""Tell what a tensor in a hand-written loop is: an activation, a gradient, or neither.
+
+Nothing but a caller's word is certain here, so the rules ask for evidence. A tensor without any is
+sent exactly, which costs bytes and never correctness.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import enum
+from typing import Literal, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from thinwire.frame import Direction
+from thinwire.pipeline.drop_in.evidence import Origins, find_original
+from thinwire.pipeline.drop_in.samples import Samples
+from thinwire.pipeline.drop_in.stream import NO_FLAGS, Arrival, Flag, Label, Stream
+from thinwire.pipeline.drop_in.warnings import Warnings
+from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
+from thinwire.pipeline.tensors import is_compressible, is_mask
+
+TensorKind = Literal["activation", "gradient", "exact"]
+_RECEIVED_AHEAD = (
+    "this rank has received several micro-batches before it sends one on, so its activations may "
+    "be coded against those of other samples, and lose precision; call links.see(received) before "
+    "sending those of each"
+)
+_FOUND_NOTHING = (
+    "no tensor of a micro-batch is known to be its activation, so all are sent uncompressed; if "
+    'one is, send it with kind="activation"'
+)
+#: So many places are remembered. A table whose width varies keeps bringing new ones.
+_MAX_SLOTS = 4096
+
+
+class _Slot(NamedTuple):
+    """The place of a tensor among the float tensors that a stage sends for each micro-batch."""
+
+    edge: int
+    place: int
+    peer: int
+    dtype: torch.dtype
+    dimensions: int
+    width: int
+
+
+class _Evidence(enum.Enum):
+    """What has been found of the tensors in a slot."""
+
+    NONE = enum.auto()
+    REQUIRES_GRAD = enum.auto()
+    DETACHED = enum.auto()  # A tensor that requires a gradient has had the same values.
+    ALONE = enum.auto()  # The stage has sent no other float tensor that could be its result.
+
+
+@dataclasses.dataclass
+class _Microbatch:
+    """The micro-batch whose tensors are sent next.
+
+    Attributes:
+        source: The peer from which it has come as ``arrival``, or None on the first stage.
+        slots: Those of its float tensors that were sent, apart from masks and gradients.
+        activations: The number of its activations that were sent.
+        is_named: Whether anything tells where a micro-batch begins.
+        is_ahead: Whether it was received while the one before it had not been sent on.
+    """
+
+    edge: int
+    samples: Samples | None = None
+    source: int | None = None
+    arrival: Arrival | None = None
+    slots: list[_Slot] = dataclasses.field(default_factory=list)
+    activations: int = 0
+    is_named: bool = True
+    is_ahead: bool = False
+
+
+class Labeller:
+    """Follows what a rank receives, and labels what it sends. A peer is named by its address."""
+
+    def __init__(self, address: int, origins: Origins, warnings: Warnings) -> None:
+        self._origins = origins
+        self._warnings = warnings
+        self._microbatch = _Microbatch(address, is_named=False)
+        self._evidence: dict[_Slot, _Evidence] = {}
+        #: For each tensor that still exists, the peer and the arrival that have last filled it.
+        self._received = WeakIdKeyDictionary()
+        #: By peer, the activations whose gradients have not left, the oldest first.
+        self._unanswered: dict[int, collections.deque[Arrival]] = collections.defaultdict(
+            lambda: collections.deque(maxlen=MAX_UNANSWERED)
+        )
+
+    def begin_microbatch(self, samples: Samples | None) -> None:
+        """Begin a micro-batch on the first stage."""
+        self._begin(_Microbatch(0, samples))
+
+    def resume_microbatch(self, peer: int, arrival: Arrival) -> None:
+        """Continue with the micro-batch of a tensor that was received."""
+        self._begin(_Microbatch(arrival.stream.edge + 1, arrival.samples, peer, arrival))
+
+    def note_arrival(self, into: Tensor, peer: int, arrival: Arrival) -> None:
+        """Take note of a tensor for whose receive the caller has waited."""
+        self._received[into] = peer, arrival
+        if Flag.AWAITS_GRADIENT in arrival.flags:
+            self._unanswered[peer].append(arrival)
+        if arrival.is_part_of_microbatch and arrival.stream.number == 0:
+            before = self._microbatch
+            self.resume_microbatch(peer, arrival)
+            if before.arrival is not None and before.arrival.stream == arrival.stream:
+                self._microbatch.is_ahead = not before.activations
+
+    def _begin(self, microbatch: _Microbatch) -> None:
+        ended = self._microbatch
+        self._microbatch = microbatch
+        # What goes back may be a result for the caller, such as logits.
+        onward = [slot for slot in ended.slots if not _goes_back(ended, slot.peer)]
+        if not ended.is_named or ended.activations or not onward:
+            return
+        if len(ended.slots) == 1:
+            self._remember(onward[0], _Evidence.ALONE)
+        elif torch.is_grad_enabled():  # An evaluation may just have come before the first step.
+            self._warnings.log_once(_FOUND_NOTHING)
+
+    def label(self, x: Tensor, peer: int, kind: TensorKind | None) -> Label:
+        """Return how a tensor is to be sent to a peer."""
+        is_training = x.requires_grad or torch.is_grad_enabled()
+        if kind == "exact" or not (x.is_floating_point() and x.dim()):
+            return Label(is_training=is_training)
+        owner = None if kind == "activation" else self._find_owner(x, peer)
+        if kind == "gradient" or owner is not None:
+            return self._label_gradient(owner or self._find_unanswered(x, peer), peer)
+        microbatch = self._microbatch
+        slot = self._make_slot(x, peer)
+        unanswered = None if x.requires_grad else self._find_unanswered(x, peer)
+        is_side = self._origins.is_exact(x) and x.grad_fn is None
+        if kind == "activation" or (not is_side and self._is_activation(x, slot, unanswered)):
+            return self._label_activation(slot, is_training)
+        if unanswered is not None and not is_side:
+            return self._label_gradient(unanswered, peer)
+        if not microbatch.is_named or (is_compressible(x) and is_mask(x)):
+            return Label(is_training=is_training)
+        microbatch.slots.append(slot)
+        if slot.place:
+            return Label(is_training=is_training)
+        # The next stage needs to know of the micro-batch, even if nothing of it is compressed.
+        stream = Stream(Direction.CONTROL, microbatch.edge)
+        return Label(stream, microbatch.samples, is_training, Flag.FIRST)
+
+    def _make_slot(self, x: Tensor, peer: int) -> _Slot:
+        microbatch = self._microbatch
+        width = x.shape[-1] if x.dim() > 1 else 0
+        return _Slot(microbatch.edge, len(microbatch.slots), peer, x.dtype, x.dim(), width)
+
+    def _remember(self, slot: _Slot, evidence: _Evidence) -> None:
+        if len(self._evidence) < _MAX_SLOTS or slot in self._evidence:
+            self._evidence[slot] = evidence
+
+    # Activations.
+
+    def _is_activation(self, x: Tensor, slot: _Slot, unanswered: Arrival | None) -> bool:
+        """Return whether ``x`` is one. ``unanswered`` is an activation that it would fit."""
+        if not is_compressible(x) or is_mask(x):
+            return False
+        if x.requires_grad:
+            is_learned = self._origins.is_learned(x)
+            if is_learned:
+                self._remember(slot, _Evidence.REQUIRES_GRAD)
+            return is_learned
+        microbatch = self._microbatch
+        evidence = self._evidence.get(slot)
+        if not torch.is_grad_enabled():
+            return microbatch.is_named and evidence not in (None, _Evidence.NONE)
+        if evidence == _Evidence.NONE:
+            return False
+        is_sure = microbatch.is_named and unanswered is None
+        if is_sure and evidence in (_Evidence.DETACHED, _Evidence.ALONE):
+            return True
+        # Interleaved stages hand an activation back, but the last stage may return its logits.
+        if _goes_back(microbatch, slot.peer) and not microbatch.arrival.fits(x):  # type: ignore[union-attr]
+            return False
+        original = find_original(x)
+        is_detached = original is not None and self._origins.is_learned(original)
+        if evidence is None:
+            self._remember(slot, _Evidence.DETACHED if is_detached else _Evidence.NONE)
+        return is_detached
+
+    def _label_activation(self, slot: _Slot, is_training: bool) -> Label:
+        microbatch = self._microbatch
+        stream = Stream(Direction.FORWARD, microbatch.edge, microbatch.activations)
+        if microbatch.is_named:
+            microbatch.slots.append(slot)
+            microbatch.activations += 1
+        if microbatch.is_ahead and microbatch.samples is not None and is_training:
+            self._warnings.log_once(_RECEIVED_AHEAD)
+        return Label(stream, microbatch.samples, is_training)
+
+    # Gradients.
+
+    def _find_owner(self, x: Tensor, peer: int) -> Arrival | None:
+        """Return the arrival of the tensor from ``peer`` that has ``x`` as its ``grad``."""
+        for into, (source, arrival) in self._received.items():
+            gradient = into.grad if into.is_leaf else None
+            is_shared = gradient is not None and gradient.untyped_storage() is x.untyped_storage()
+            if is_shared and source == peer and arrival.fits(x):
+                return arrival  # type: ignore[no-any-return]
+        return None
+
+    def _find_unanswered(self, x: Tensor, peer: int) -> Arrival | None:
+        """Return the activation from ``peer`` whose gradient ``x`` most likely is, by its size."""
+        current = self._microbatch.arrival
+        if current and not current.stream.is_exact and Flag.AWAITS_GRADIENT not in current.flags:
+            return None  # This is an evaluation.
+        fitting = [arrival for arrival in self._unanswered[peer] if arrival.fits(x)]
+        finished = {
+            arrival
+            for into, (_, arrival) in self._received.items()
+            if into.is_leaf and into.grad is not None
+        }
+        return min(fitting, key=lambda arrival: arrival not in finished, default=None)
+
+    def _label_gradient(self, arrival: Arrival | None, peer: int) -> Label:
+        if arrival is None:
+            return Label(Stream(Direction.BACKWARD), is_training=True)
+        if arrival in self._unanswered[peer]:
+            self._unanswered[peer].remove(arrival)
+        return Label(Stream(Direction.BACKWARD, arrival.stream.edge), None, True, NO_FLAGS, arrival)
+
+
+def _goes_back(microbatch: _Microbatch, peer: int) -> bool:
+    """Return whether a peer has the stage before this one, or the first stage."""
+    return microbatch.source is not None and peer in (microbatch.source, 0)

@@ -1,0 +1,301 @@
+"""Carry frames of any size and number between ranks, and tell all ranks of a failure.
+
+gloo moves a message only after its receive was posted, with space for all of it. So frames travel
+in pieces of a fixed maximum size, and a thread for each peer keeps posting receives for them. Other
+threads send the pieces and wait for an abort. The caller only ever waits for these threads, so it
+hears of a failure wherever it waits.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import enum
+import os
+import queue
+import threading
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from thinwire import frame
+from thinwire.frame import Place, Section
+from thinwire.network.transport import FOREVER, Transport, TransportError
+from thinwire.pipeline.drop_in.stream import Flag, read_place
+from thinwire.utils.errors import PeerAborted
+
+#: ``Control`` has the channels below these.
+_ABORT_CHANNEL = 16
+_PIECE_CHANNELS = range(17, 17 + 64)
+#: A shorter piece ends its frame. The pages that no piece reaches take no memory.
+_PIECE_BYTES = 1 << 20
+_ABORT_BYTES = 4096
+#: A peer may run ahead by so many bytes that no receive has asked for. Then its sends wait.
+_UNASKED_BYTES = 1 << 26
+#: While a receive waits, all that is ahead of its frame has to be accepted, up to this limit.
+_MAX_HELD_BYTES = 1 << 34
+#: When the links end, a message is given up if none of it has left for so many seconds.
+_LINGER_S = 30.0
+_JOIN_S = 1.0
+
+
+class Lane(enum.Enum):
+    """The messages of a lane are received in their order. Lanes are independent."""
+
+    MAIN = enum.auto()
+    #: The gradients of a schedule, which need not keep their place among its activations.
+    RETURNING = enum.auto()
+    #: Empty messages, by which two ranks wait for each other.
+    MEETING = enum.auto()
+
+
+class Frame(NamedTuple):
+    """A frame whose checksum is right."""
+
+    place: Place
+    sections: list[Section]
+    nbytes: int
+
+
+@dataclasses.dataclass
+class _Peer:
+    """The traffic with one other rank.
+
+    Attributes:
+        queued: The number of pieces that were put into ``outgoing``.
+        sent: The number of those that have left this process.
+        asked: For each lane, the number of frames that are expected and have not been taken.
+        held_bytes: The bytes that have arrived, and have not been taken.
+    """
+
+    address: int
+    outgoing: queue.SimpleQueue[memoryview | None] = dataclasses.field(
+        default_factory=queue.SimpleQueue
+    )
+    queued: int = 0
+    sent: int = 0
+    send_error: Exception | None = None
+    arrived: dict[Lane, collections.deque[Frame]] = dataclasses.field(
+        default_factory=lambda: {lane: collections.deque() for lane in Lane}
+    )
+    asked: dict[Lane, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(Lane, 0))
+    held_bytes: int = 0
+    receive_error: Exception | None = None
+    is_watched: bool = True
+
+    @property
+    def may_send(self) -> bool:
+        """Whether another piece is accepted from this peer."""
+        is_awaited = any(self.asked[lane] > len(self.arrived[lane]) for lane in Lane)
+        return is_awaited or self.held_bytes < _UNASKED_BYTES
+
+
+class Mailbox:
+    """The frames between this rank and all others. Peers are named by their addresses.
+
+    The methods that wait raise PeerAborted if any rank has failed, and TransportError if the peer
+    is gone, has sent a damaged frame, or is silent for ``timeout`` seconds.
+    """
+
+    def __init__(self, transport: Transport, timeout: float) -> None:
+        self._transport = transport
+        self._timeout = timeout
+        self._peers: dict[int, _Peer] = {}
+        self._threads: list[threading.Thread] = []
+        self._changed = threading.Condition()
+        self._abort: PeerAborted | None = None
+        self._has_ended = False
+        self._process = os.getpid()
+
+    def send(self, address: int, data: bytes) -> int:
+        """Start to send a frame, and return the number to pass to ``wait_until_sent``."""
+        view = memoryview(data)
+        with self._changed:
+            peer = self._connect(address)
+            for start in range(0, len(view) + 1, _PIECE_BYTES):
+                peer.outgoing.put(view[start : start + _PIECE_BYTES])
+                peer.queued += 1
+            return peer.queued
+
+    def wait_until_sent(self, address: int, number: int | None = None) -> None:
+        """Wait until a frame will arrive even if this process ends. By default, all frames."""
+        peer = self._peers[address]
+        last = peer.queued if number is None else number
+        self._wait(lambda: peer.sent >= last, lambda: peer.send_error, "it was not taken")
+
+    def list_peers(self) -> list[int]:
+        """Return the addresses with which there has been traffic."""
+        return list(self._peers)
+
+    def expect(self, address: int, lane: Lane) -> None:
+        """Let one more frame of a lane arrive, also while nobody waits for it."""
+        with self._changed:
+            self._connect(address).asked[lane] += 1
+            self._changed.notify_all()
+
+    def take(self, address: int, lane: Lane) -> Frame:
+        """Wait for the next frame of a lane, which must be expected."""
+        peer = self._peers[address]
+        frames = peer.arrived[lane]
+        self._wait(lambda: bool(frames), lambda: peer.receive_error, "nothing arrived")
+        with self._changed:
+            peer.asked[lane] -= 1
+            peer.held_bytes -= frames[0].nbytes
+            self._changed.notify_all()
+            return frames.popleft()
+
+    def check(self) -> None:
+        """Raise PeerAborted if another rank has failed."""
+        if self._abort is not None:
+            raise PeerAborted(str(self._abort), self._abort.kind)
+
+    def abort(self, kind: str, reason: str) -> None:
+        """Drop the frames that wait to be sent, and tell all other ranks why."""
+        with self._changed:
+            if self._has_ended:
+                return
+            self._has_ended = True
+            self._changed.notify_all()
+        parts = frame.build(Place(), [frame.abort_section(kind, reason)])
+        for address in range(self._transport.size):
+            if address != self._transport.address:
+                with contextlib.suppress(TransportError):  # A rank that is gone need not know.
+                    self._transport.send(address, _ABORT_CHANNEL, parts)
+
+    def stop(self) -> None:
+        """Let the last frames leave, and end the threads."""
+        if os.getpid() != self._process:  # A fork shares the sockets, but has none of the threads.
+            return
+        with self._changed:
+            for peer in self._peers.values():
+                self._linger(peer)
+                peer.outgoing.put(None)
+            self._has_ended = True
+            self._changed.notify_all()
+        if self._transport.interrupt():
+            for thread in self._threads:
+                if thread is not threading.current_thread():  # The collector runs in any thread.
+                    thread.join(_JOIN_S)
+
+    def _linger(self, peer: _Peer) -> None:
+        while peer.sent < peer.queued and not (self._has_ended or peer.send_error):
+            if not self._changed.wait(_LINGER_S):
+                return
+
+    def _wait(
+        self, is_done: Callable[[], bool], get_error: Callable[[], Exception | None], silence: str
+    ) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: is_done() or self._abort or get_error(), self._timeout)
+            if is_done():
+                return
+            self.check()
+            error = get_error()
+            raise TransportError(error or f"{silence} within {self._timeout:g} s") from error
+
+    def _connect(self, address: int) -> _Peer:
+        """Return a peer, and start its threads. Ranks without traffic need no connection."""
+        if address in self._peers:
+            return self._peers[address]
+        peer = _Peer(address)
+        self._peers[address] = peer
+        # The source must have read this receive's notice before it can finish any send.
+        is_posted = threading.Event()
+        self._start(lambda: self._watch(peer, is_posted))
+        is_posted.wait()
+        self._start(lambda: self._read(peer))
+        self._start(lambda: self._write(peer))
+        return peer
+
+    def _start(self, work: Callable[[], None]) -> None:
+        self._threads.append(threading.Thread(target=work, name="thinwire-mailbox", daemon=True))
+        self._threads[-1].start()
+
+    # The threads of a peer.
+
+    def _watch(self, peer: _Peer, is_posted: threading.Event) -> None:
+        """Wait for an abort, and pass it on, since other ranks may not be watching its origin."""
+        try:
+            try:
+                handle = self._transport.post_receive(peer.address, _ABORT_CHANNEL, _ABORT_BYTES)
+            finally:
+                is_posted.set()
+            frame.raise_abort(frame.parse(self._transport.wait(handle, FOREVER))[1])
+        except PeerAborted as error:
+            self._abort = self._abort or error
+            self.abort(error.kind, str(error))
+        except (TransportError, ValueError):  # A rank that has finished closes its connection too.
+            pass
+        finally:
+            with self._changed:
+                peer.is_watched = False
+                self._changed.notify_all()
+
+    def _write(self, peer: _Peer) -> None:
+        """Send one piece at a time, so that an abort does not queue behind all of them."""
+        try:
+            while (piece := peer.outgoing.get()) is not None and not self._has_ended:
+                channel = _PIECE_CHANNELS[peer.sent % len(_PIECE_CHANNELS)]
+                self._transport.deliver(peer.address, channel, [piece])
+                with self._changed:
+                    peer.sent += 1
+                    self._changed.notify_all()
+        except Exception as error:  # noqa: BLE001  It is raised in the thread that waits.
+            with self._hear_last_words(peer):
+                peer.send_error = error
+
+    def _read(self, peer: _Peer) -> None:
+        """Put the frames together, and sort them into their lanes."""
+        data = bytearray()
+        try:
+            for piece in self._iter_pieces(peer):
+                data += piece
+                with self._changed:
+                    peer.held_bytes += len(piece)
+                if peer.held_bytes > _MAX_HELD_BYTES:
+                    raise TransportError("it sends far more than is received")
+                if len(piece) < _PIECE_BYTES:
+                    lane, parsed = _parse(data)
+                    data = bytearray()
+                    with self._changed:
+                        peer.arrived[lane].append(parsed)
+                        self._changed.notify_all()
+        except Exception as error:  # noqa: BLE001  as above
+            with self._hear_last_words(peer):
+                peer.receive_error = error
+
+    def _iter_pieces(self, peer: _Peer) -> Iterator[memoryview]:
+        """Yield the pieces from a peer, each until the next is asked for.
+
+        Posting a receive sends the source a notice. If that meets a closed socket, TCP drops what
+        is still on its way from there. So receives are posted only when all earlier ones are used
+        up, and the one for the next piece last: no piece leaves before all notices were read.
+        """
+        while True:
+            handles = [
+                self._transport.post_receive(peer.address, channel, _PIECE_BYTES)
+                for channel in reversed(_PIECE_CHANNELS)
+            ]
+            for handle in reversed(handles):
+                with self._changed:
+                    self._changed.wait_for(lambda: peer.may_send or self._has_ended)
+                    if self._has_ended:
+                        return
+                yield self._transport.wait(handle, FOREVER)
+                self._transport.release(handle)
+
+    @contextlib.contextmanager
+    def _hear_last_words(self, peer: _Peer) -> Iterator[None]:
+        """Let the block report an error, after the abort that the peer may have sent before it."""
+        with self._changed:
+            self._changed.wait_for(lambda: not peer.is_watched, _JOIN_S)
+            yield
+            self._changed.notify_all()
+
+
+def _parse(data: bytearray) -> tuple[Lane, Frame]:
+    if not data:
+        return Lane.MEETING, Frame(Place(), [], 0)
+    place, sections = frame.parse(data)
+    lane = Lane.RETURNING if Flag.RETURNING in read_place(place)[1] else Lane.MAIN
+    return lane, Frame(place, sections, len(data))
