@@ -109,7 +109,9 @@ def _find_master(store: Any) -> str | None:
     """Return the name or address of the store's machine; None for a store such as a file."""
     while isinstance(store, dist.PrefixStore):  # type: ignore[attr-defined]
         store = store.underlying_store
-    return str(store.host) if isinstance(store, dist.TCPStore) else None
+    if isinstance(store, dist.TCPStore):  # type: ignore[attr-defined]
+        return str(store.host)
+    return None
 
 
 def _has_gloo() -> bool:
