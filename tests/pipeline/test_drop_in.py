@@ -426,3 +426,67 @@ def test_a_large_cache_without_revisits_gets_one_warning(
         take_steps(seeds)
     assert len(caplog.messages) == warnings
     assert all("of which 0 have returned" in text for text in caplog.messages)
+
+
+class FrozenStage(nn.Module):
+    """Returns targets, a table from a parameter, and a tensor that only has the hidden's form."""
+
+    def __init__(self):
+        super().__init__()
+        self.embed = nn.Embedding(100, 64)
+        self.frequencies = nn.Parameter(torch.rand(16), requires_grad=False)
+
+    def forward(self, tokens):
+        hidden = self.embed(tokens)
+        places = tokens[..., None].type_as(hidden)
+        targets = torch.ones_like(hidden) * (places + torch.arange(64)).sin()
+        return targets, (places * self.frequencies).cos(), hidden
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_trial_finds_the_activation_where_autograd_cannot(is_frozen):
+    model = nn.Sequential(FrozenStage())
+    model[0].embed.requires_grad_(not is_frozen)
+    expected = model(draw_tokens(0))
+    tw.simulate_links(model, ["0"])
+    for is_training in (False, True, False):
+        with torch.set_grad_enabled(is_training):
+            outputs = model(draw_tokens(0))
+        assert list(map(torch.equal, outputs, expected)) == [True, True, False]
+
+
+@pytest.mark.parametrize("channel", [0, 5, 63])
+@pytest.mark.parametrize(
+    "arrange", [lambda x: x, lambda x: x.transpose(0, 1), lambda x: x.flatten(0, 1)]
+)
+def test_an_attention_sink_is_no_mask_in_any_layout(arrange, channel):
+    outliers = torch.zeros(16, 64)
+    outliers[0, channel] = -12_000
+    model, links = build(lambda x: arrange(x + outliers))
+    model(draw_tokens(0, positions=16))
+    assert links.report()["exact_bytes"] == 0
+
+
+@pytest.mark.parametrize(
+    ("shape", "masked"),
+    [
+        ((4, 64), (2, -1)),
+        ((4, 1, 64), (2, ..., 0)),
+        ((4, 8, 64), (2, ..., -1)),
+        ((4, 64, 64), (2, ..., 9)),
+        ((4, 64, 64), (0, range(64), range(64))),
+    ],
+)
+def test_a_bias_of_any_shape_with_few_masked_keys_arrives_unchanged(shape, masked):
+    bias = torch.randn(shape)
+    bias[masked] -= 1e4
+    model, _ = build(lambda x: (x, bias.requires_grad_()))
+    assert torch.equal(model(draw_tokens(0))[1], bias)
+
+
+def test_a_flattened_activation_may_change_its_length():
+    model, links = build(torch.flatten)
+    for positions in (8, 12, 8, 5):
+        tokens = draw_tokens(0, positions=positions)
+        assert torch.allclose(model(tokens), model[0](tokens).flatten(), atol=0.3)
+    assert links.report()["exact_bytes"] == 0

@@ -28,20 +28,23 @@ def is_compressible(x: Tensor) -> bool:
     return x.dtype in _DTYPES and x.numel() >= _MIN_VALUES
 
 
-def is_mask(x: Tensor) -> bool:
+def is_mask(x: Tensor, rows_first: Tensor | None = None) -> bool:
     """Return whether ``x`` has the values of an attention mask, or of a bias that includes one.
 
     Quantizing a mask of 0 and -1e9 would ruin the model. It can't be told by ``requires_grad``,
     which T5's bias has, and which traced stages and DeepSpeed set on all that they receive.
+
+    ``rows_first`` is ``x`` as [rows, positions, ...], if it may have another layout. In that one,
+    an attention sink can't be taken for a position of padding.
     """
     x = local(x.detach())
     values = x.flatten()
     stride = len(values) // _SAMPLED | 1  # An even one would often stay in a single channel.
     sample = to_host(torch.cat([values[:_SAMPLED], values[::stride]]))
-    return len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x)
+    return len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x, rows_first)
 
 
-def has_masked_values(x: Tensor) -> bool:
+def has_masked_values(x: Tensor, rows_first: Tensor | None = None) -> bool:
     """Return whether some positions of ``x`` are as negative as a mask makes them."""
     if not is_compressible(x):
         return False
@@ -53,15 +56,12 @@ def has_masked_values(x: Tensor) -> bool:
     if lowest <= _SURELY_MASKED or int(masked.sum()) >= _MASKED_SHARE * x.numel():
         return True
     # A mask hides a key from each query. An outlier is in a few tokens, or in one channel.
-    if has_attention_shape(x) and int(masked.sum((-2, -1)).max()) >= x.shape[-2]:
+    has_keys = x.dim() > 3 or masked.shape[-2] == masked.shape[-1]
+    if has_keys and int(masked.sum((-2, -1)).max()) >= masked.shape[-2]:
         return True
-    padding = masked[..., [0, -1]]
-    return bool((padding.all(-2) if x.dim() > 2 else padding).any())
-
-
-def has_attention_shape(x: Tensor) -> bool:
-    """Return whether the last two dimensions of ``x`` are likely to be queries and keys."""
-    return x.dim() > 3 or (x.dim() > 1 and x.shape[-2] == x.shape[-1])
+    # Otherwise only the first or the last key of a row can be padding.
+    ends = (masked if rows_first is None else rows_first <= _MASKED)[..., [0, -1]]
+    return bool((ends.all(-2) if ends.dim() > 2 else ends).any())
 
 
 def to_host(x: Tensor) -> Tensor:

@@ -14,7 +14,7 @@ from thinwire.data_parallel.reducer import check_seed
 from thinwire.frame import Direction, Place, Section
 from thinwire.pipeline.cache_warning import CacheWarning
 from thinwire.pipeline.drop_in.evidence import Origins
-from thinwire.pipeline.drop_in.samples import needs_samples, put_rows_first
+from thinwire.pipeline.drop_in.samples import looks_like_mask, needs_samples
 from thinwire.pipeline.drop_in.stream import (
     EXACT,
     Arrival,
@@ -30,9 +30,7 @@ from thinwire.pipeline.drop_in.warnings import Warnings
 from thinwire.pipeline.edge import Edge
 from thinwire.pipeline.tensors import (
     compute_on_host,
-    has_attention_shape,
     is_compressible,
-    is_mask,
     to_host,
 )
 from thinwire.schemes import Scheme, scheme
@@ -124,11 +122,9 @@ class LinkCoder:
         """Add what follows from the tensor's values, and from the scheme."""
         is_forward = label.stream.direction == Direction.FORWARD
         is_exact = label.stream.is_exact or not is_compressible(x)
-        if is_forward and not is_exact:
-            # With the rows first, an attention sink can't be taken for a position of padding.
-            is_exact = is_mask(x if has_attention_shape(x) else put_rows_first(x, label.samples))
-            if is_exact:
-                self.warnings.log_once(_LOOKS_LIKE_A_MASK, list(x.shape))
+        if is_forward and not is_exact and looks_like_mask(x, label.samples):
+            self.warnings.log_once(_LOOKS_LIKE_A_MASK, list(x.shape))
+            is_exact = True
         if is_exact:  # These leave no trace in the state, as they also cross in evaluation.
             return label._replace(stream=Stream(Direction.CONTROL, label.stream.edge))
         if not label.is_training:

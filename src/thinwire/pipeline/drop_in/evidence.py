@@ -71,9 +71,11 @@ def find_original(x: Tensor) -> Tensor | None:
     for other in gc.get_referrers(Tensor):
         if type(other) is not Tensor or other.grad_fn is None or other.layout != x.layout:
             continue
-        is_alike = other.is_floating_point() and not other.is_meta and other.numel() == x.numel()
+        is_alike = other.is_floating_point() and other.numel() == x.numel()
+        # FSDP frees the storage of weights while views of them exist.
+        has_values = not other.is_meta and other.untyped_storage().nbytes() > 0
         # The extremes are the same in any order of the values.
-        if is_alike and torch.equal(_find_extremes(other).to(x.dtype), extremes):
+        if is_alike and has_values and torch.equal(_find_extremes(other).to(x.dtype), extremes):
             return other
     return None
 

@@ -17,11 +17,11 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from thinwire.frame import Direction
 from thinwire.pipeline.drop_in.evidence import Origins, find_original
-from thinwire.pipeline.drop_in.samples import Samples
+from thinwire.pipeline.drop_in.samples import Samples, looks_like_mask
 from thinwire.pipeline.drop_in.stream import NO_FLAGS, Arrival, Flag, Label, Stream
 from thinwire.pipeline.drop_in.warnings import Warnings
 from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
-from thinwire.pipeline.tensors import is_compressible, is_mask
+from thinwire.pipeline.tensors import is_compressible
 
 TensorKind = Literal["activation", "gradient", "exact"]
 _RECEIVED_AHEAD = (
@@ -33,8 +33,8 @@ _FOUND_NOTHING = (
     "no tensor of a micro-batch is known to be its activation, so all are sent uncompressed; if "
     'one is, send it with kind="activation"'
 )
-#: So many places are remembered. A table whose width varies keeps bringing new ones.
-_MAX_SLOTS = 4096
+#: Only so many float tensors of a micro-batch are worth a search for their original.
+_MAX_SEARCHED = 16
 
 
 class _Slot(NamedTuple):
@@ -45,16 +45,15 @@ class _Slot(NamedTuple):
     peer: int
     dtype: torch.dtype
     dimensions: int
-    width: int
 
 
 class _Evidence(enum.Enum):
-    """What has been found of the tensors in a slot."""
+    """Why the tensor in a slot has been an activation."""
 
-    NONE = enum.auto()
     REQUIRES_GRAD = enum.auto()
     DETACHED = enum.auto()  # A tensor that requires a gradient has had the same values.
     ALONE = enum.auto()  # The stage has sent no other float tensor that could be its result.
+    ALONE_IN_EVALUATION = enum.auto()  # Training may put its targets in that place.
 
 
 @dataclasses.dataclass
@@ -63,8 +62,10 @@ class _Microbatch:
 
     Attributes:
         source: The peer from which it has come as ``arrival``, or None on the first stage.
-        slots: Those of its float tensors that were sent, apart from masks and gradients.
-        activations: The number of its activations that were sent.
+        floats: The number of its float tensors that were sent, apart from gradients.
+        activations: The number of those that were activations.
+        doubts: The slot and the width of each that was sent exactly for lack of evidence.
+        is_training: Whether gradients were enabled when the last of them was sent.
         is_named: Whether anything tells where a micro-batch begins.
         is_ahead: Whether it was received while the one before it had not been sent on.
     """
@@ -73,10 +74,16 @@ class _Microbatch:
     samples: Samples | None = None
     source: int | None = None
     arrival: Arrival | None = None
-    slots: list[_Slot] = dataclasses.field(default_factory=list)
+    floats: int = 0
     activations: int = 0
+    doubts: list[tuple[_Slot, int]] = dataclasses.field(default_factory=list)
+    is_training: bool = False
     is_named: bool = True
     is_ahead: bool = False
+
+    def goes_back(self, peer: int) -> bool:
+        """Return whether a peer has the stage before this one, or the first stage."""
+        return self.source is not None and peer in (self.source, 0)
 
 
 class Labeller:
@@ -86,8 +93,11 @@ class Labeller:
         self._origins = origins
         self._warnings = warnings
         self._microbatch = _Microbatch(address, is_named=False)
-        self._evidence: dict[_Slot, _Evidence] = {}
-        #: For each tensor that still exists, the peer and the arrival that have last filled it.
+        #: By the slot and the width of an activation.
+        self._evidence: dict[tuple[_Slot, int], _Evidence] = {}
+        #: The slots whose first tensor in training had no original.
+        self._searched_in_vain: set[_Slot] = set()
+        #: For each float tensor that still exists, the peer and the arrival that have filled it.
         self._received = WeakIdKeyDictionary()
         #: By peer, the activations whose gradients have not left, the oldest first.
         self._unanswered: dict[int, collections.deque[Arrival]] = collections.defaultdict(
@@ -96,15 +106,18 @@ class Labeller:
 
     def begin_microbatch(self, samples: Samples | None) -> None:
         """Begin a micro-batch on the first stage."""
-        self._begin(_Microbatch(0, samples))
+        self._end_microbatch()
+        self._microbatch = _Microbatch(0, samples)
 
     def resume_microbatch(self, peer: int, arrival: Arrival) -> None:
         """Continue with the micro-batch of a tensor that was received."""
-        self._begin(_Microbatch(arrival.stream.edge + 1, arrival.samples, peer, arrival))
+        self._end_microbatch()
+        self._microbatch = _Microbatch(arrival.stream.edge + 1, arrival.samples, peer, arrival)
 
     def note_arrival(self, into: Tensor, peer: int, arrival: Arrival) -> None:
         """Take note of a tensor for whose receive the caller has waited."""
-        self._received[into] = peer, arrival
+        if into.is_floating_point():
+            self._received[into] = peer, arrival
         if Flag.AWAITS_GRADIENT in arrival.flags:
             self._unanswered[peer].append(arrival)
         if arrival.is_part_of_microbatch and arrival.stream.number == 0:
@@ -113,86 +126,89 @@ class Labeller:
             if before.arrival is not None and before.arrival.stream == arrival.stream:
                 self._microbatch.is_ahead = not before.activations
 
-    def _begin(self, microbatch: _Microbatch) -> None:
+    def _end_microbatch(self) -> None:
+        """Learn from a micro-batch in which no activation was found."""
         ended = self._microbatch
-        self._microbatch = microbatch
         # What goes back may be a result for the caller, such as logits.
-        onward = [slot for slot in ended.slots if not _goes_back(ended, slot.peer)]
-        if not ended.is_named or ended.activations or not onward:
+        if ended.activations or all(ended.goes_back(slot.peer) for slot, _ in ended.doubts):
             return
-        if len(ended.slots) == 1:
-            self._remember(onward[0], _Evidence.ALONE)
-        elif torch.is_grad_enabled():  # An evaluation may just have come before the first step.
+        if len(ended.doubts) == 1 and ended.is_training:
+            self._evidence[ended.doubts[0]] = _Evidence.ALONE
+        elif len(ended.doubts) == 1:
+            self._evidence.setdefault(ended.doubts[0], _Evidence.ALONE_IN_EVALUATION)
+        elif ended.is_training:  # An evaluation may just have come before the first step.
             self._warnings.log_once(_FOUND_NOTHING)
 
     def label(self, x: Tensor, peer: int, kind: TensorKind | None) -> Label:
         """Return how a tensor is to be sent to a peer."""
-        is_training = x.requires_grad or torch.is_grad_enabled()
+        # Megatron's evaluation returns leaves that require a gradient.
+        is_training = x.grad_fn is not None or torch.is_grad_enabled()
         if kind == "exact" or not (x.is_floating_point() and x.dim()):
             return Label(is_training=is_training)
         owner = None if kind == "activation" else self._find_owner(x, peer)
         if kind == "gradient" or owner is not None:
             return self._label_gradient(owner or self._find_unanswered(x, peer), peer)
         microbatch = self._microbatch
-        slot = self._make_slot(x, peer)
-        unanswered = None if x.requires_grad else self._find_unanswered(x, peer)
-        is_side = self._origins.is_exact(x) and x.grad_fn is None
-        if kind == "activation" or (not is_side and self._is_activation(x, slot, unanswered)):
-            return self._label_activation(slot, is_training)
-        if unanswered is not None and not is_side:
+        slot = _Slot(microbatch.edge, microbatch.floats, peer, x.dtype, x.dim())
+        if kind == "activation":
+            return self._label_activation(is_training)
+        is_passed_on = x.grad_fn is None and self._origins.is_exact(x)
+        unanswered = None if x.requires_grad or is_passed_on else self._find_unanswered(x, peer)
+        is_mask = is_compressible(x) and looks_like_mask(x, microbatch.samples)
+        if not (is_passed_on or is_mask) and self._is_activation(x, slot, unanswered):
+            return self._label_activation(is_training)
+        if unanswered is not None:
             return self._label_gradient(unanswered, peer)
-        if not microbatch.is_named or (is_compressible(x) and is_mask(x)):
+        if not microbatch.is_named:
             return Label(is_training=is_training)
-        microbatch.slots.append(slot)
+        # A layer that starts at zero looks like a mask, and is the stage's result all the same.
+        if not is_mask or x.grad_fn is not None:
+            microbatch.doubts = [*microbatch.doubts[:1], (slot, _get_width(x))]
+            microbatch.is_training = is_training
+        microbatch.floats += 1
         if slot.place:
             return Label(is_training=is_training)
         # The next stage needs to know of the micro-batch, even if nothing of it is compressed.
         stream = Stream(Direction.CONTROL, microbatch.edge)
         return Label(stream, microbatch.samples, is_training, Flag.FIRST)
 
-    def _make_slot(self, x: Tensor, peer: int) -> _Slot:
-        microbatch = self._microbatch
-        width = x.shape[-1] if x.dim() > 1 else 0
-        return _Slot(microbatch.edge, len(microbatch.slots), peer, x.dtype, x.dim(), width)
-
-    def _remember(self, slot: _Slot, evidence: _Evidence) -> None:
-        if len(self._evidence) < _MAX_SLOTS or slot in self._evidence:
-            self._evidence[slot] = evidence
-
     # Activations.
 
     def _is_activation(self, x: Tensor, slot: _Slot, unanswered: Arrival | None) -> bool:
         """Return whether ``x`` is one. ``unanswered`` is an activation that it would fit."""
-        if not is_compressible(x) or is_mask(x):
+        if not is_compressible(x):
             return False
+        key = slot, _get_width(x)
         if x.requires_grad:
             is_learned = self._origins.is_learned(x)
             if is_learned:
-                self._remember(slot, _Evidence.REQUIRES_GRAD)
+                self._evidence[key] = _Evidence.REQUIRES_GRAD
             return is_learned
         microbatch = self._microbatch
-        evidence = self._evidence.get(slot)
+        evidence = self._evidence.get(key) if microbatch.is_named else None
         if not torch.is_grad_enabled():
-            return microbatch.is_named and evidence not in (None, _Evidence.NONE)
-        if evidence == _Evidence.NONE:
-            return False
-        is_sure = microbatch.is_named and unanswered is None
-        if is_sure and evidence in (_Evidence.DETACHED, _Evidence.ALONE):
+            return evidence is not None
+        if unanswered is None and evidence in (_Evidence.DETACHED, _Evidence.ALONE):
             return True
+        if slot.place >= _MAX_SEARCHED or slot in self._searched_in_vain:
+            return False
         # Interleaved stages hand an activation back, but the last stage may return its logits.
-        if _goes_back(microbatch, slot.peer) and not microbatch.arrival.fits(x):  # type: ignore[union-attr]
+        arrival = microbatch.arrival
+        if arrival is not None and microbatch.goes_back(slot.peer) and not arrival.fits(x):
             return False
         original = find_original(x)
-        is_detached = original is not None and self._origins.is_learned(original)
-        if evidence is None:
-            self._remember(slot, _Evidence.DETACHED if is_detached else _Evidence.NONE)
-        return is_detached
+        if original is not None and self._origins.is_learned(original):
+            self._evidence[key] = _Evidence.DETACHED
+            return True
+        if evidence != _Evidence.DETACHED:  # There, a gradient may come before the activation.
+            self._searched_in_vain.add(slot)
+        return False
 
-    def _label_activation(self, slot: _Slot, is_training: bool) -> Label:
+    def _label_activation(self, is_training: bool) -> Label:
         microbatch = self._microbatch
         stream = Stream(Direction.FORWARD, microbatch.edge, microbatch.activations)
         if microbatch.is_named:
-            microbatch.slots.append(slot)
+            microbatch.floats += 1
             microbatch.activations += 1
         if microbatch.is_ahead and microbatch.samples is not None and is_training:
             self._warnings.log_once(_RECEIVED_AHEAD)
@@ -230,6 +246,6 @@ class Labeller:
         return Label(Stream(Direction.BACKWARD, arrival.stream.edge), None, True, NO_FLAGS, arrival)
 
 
-def _goes_back(microbatch: _Microbatch, peer: int) -> bool:
-    """Return whether a peer has the stage before this one, or the first stage."""
-    return microbatch.source is not None and peer in (microbatch.source, 0)
+def _get_width(x: Tensor) -> int:
+    """Return the size that an activation keeps whatever its rows and positions, or else 0."""
+    return x.shape[-1] if x.dim() > 1 else 0

@@ -35,7 +35,7 @@ _UNASKED_BYTES = 1 << 26
 #: While a receive waits, all that is ahead of its frame has to be accepted, up to this limit.
 _MAX_HELD_BYTES = 1 << 34
 #: When the links end, a message is given up if none of it has left for so many seconds.
-_LINGER_S = 30.0
+_LINGER_S = 10.0
 _JOIN_S = 1.0
 
 

@@ -115,6 +115,12 @@ def has_positions_first(x: Tensor, samples: Samples | None) -> bool:
     return x.shape[0] != len(samples.ids) == x.shape[1]
 
 
+def looks_like_mask(x: Tensor, samples: Samples | None) -> bool:
+    """Return whether a tensor between stages has the values of an attention mask."""
+    x = local(x.detach())
+    return is_mask(x, put_rows_first(x, samples))
+
+
 def put_rows_first(x: Tensor, samples: Samples | None) -> Tensor:
     """Return ``x`` with a row for each sample, or as a single row if they can't be told apart."""
     if has_positions_first(x, samples):

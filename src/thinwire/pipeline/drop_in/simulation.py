@@ -135,11 +135,16 @@ class SimulatedLinks(LinkCoder):
         with compute_on_host():
             self._samples = identify_samples(list_tensors(args) or kwargs, self.forward_scheme)
         self._calls.clear()
-        if any(finder.needs_trial(expects_gradients=False) for finder in self._finders):
-            is_frozen = not all(parameter.requires_grad for parameter in model.parameters())
-            if is_frozen or not torch.is_grad_enabled() or not self._unchecked:
-                self._flow = DataFlow()
-                self._trial.enter_context(self._flow)
+        if self._needs_trial(model):
+            self._flow = DataFlow()
+            self._trial.enter_context(self._flow)
+
+    def _needs_trial(self, model: nn.Module) -> bool:
+        expects_gradients = True
+        if self._unchecked:  # Only in the first call, since a cut may never run.
+            is_trained = all(parameter.requires_grad for parameter in model.parameters())
+            expects_gradients = is_trained and torch.is_grad_enabled()
+        return any(finder.needs_trial(expects_gradients) for finder in self._finders)
 
     def _end_microbatch(self, model: nn.Module, args: Any, output: Any) -> None:
         self._trial.close()

@@ -21,7 +21,7 @@ from thinwire.schemes.value import ValueSender
 from thinwire.utils import devices
 
 #: So many activations of a link may await their gradients. Those of a frozen stage never get any.
-MAX_UNANSWERED = 4096
+MAX_UNANSWERED = 1024
 Tensors = Sequence[Tensor | None]
 
 
