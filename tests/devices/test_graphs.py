@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 import torch
 from torch import nn
+from torch.distributed import pipelining
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import parallelize_module
@@ -59,8 +60,37 @@ def sum_up(model, x):
     return lambda: collective.all_reduce(x, tw.codec("int8"), "sums")
 
 
+def train_pipeline(model, x, is_one_line):
+    rank = torch.distributed.get_rank()
+    loss = nn.MSELoss()
+    if is_one_line:
+        stage = pipelining.PipelineStage(model, rank, 2, x.device)
+        runner = pipelining.ScheduleGPipe(stage, 2, loss)
+        tw.compress_pipeline(runner)
+    else:
+        example = x[:8].clone().requires_grad_()
+        stage = tw.PipelineStage(model, rank, 2, x.device, example if rank else x[:8], example)
+        schedule = tw.build_schedule("GPipe", [stage], 2, loss)
+        runner = tw.Pipeline(schedule, [stage], tw.Plan("int8", "int8"))
+    return lambda: runner.step(*([] if rank else [x]), target=x)
+
+
+def send_and_receive(model, x):
+    links = tw.Links()
+    return lambda: links.recv(x, 0) if torch.distributed.get_rank() else links.send(x, 1)
+
+
+def simulate(model, x):
+    tw.simulate_links(model, [model])
+    return lambda: model(x)
+
+
 #: Each returns a function that takes one step.
 CALLS = {
+    "compress_pipeline": lambda model, x: train_pipeline(model, x, is_one_line=True),
+    "Pipeline": lambda model, x: train_pipeline(model, x, is_one_line=False),
+    "Links": send_and_receive,
+    "simulate_links": simulate,
     "compress_ddp": train_ddp,
     "compress_fsdp": lambda model, x: train_sharded(model, x, (2,)),
     "compress_fsdp's replicas": lambda model, x: train_sharded(model, x, (2, 1)),
@@ -95,6 +125,7 @@ def count_captured_copies(rank, size, name):
     step = CALLS[name](model, x)
     step()
     step()  # After this one, DDP has rebuilt its buckets.
+    torch.distributed.barrier()
     refusal = pytest.raises(ValueError, match=r"CUDA graph.*training\.disable_accelerator_graphs")
     with capturing(), sys.modules["fake_gpu"].counted() as counts, refusal:
         step()

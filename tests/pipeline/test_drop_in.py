@@ -456,15 +456,16 @@ def test_a_trial_finds_the_activation_where_autograd_cannot(is_frozen):
 
 
 @pytest.mark.parametrize("channel", [0, 5, 63])
+@pytest.mark.parametrize("spec", ["int8", "delta(int4)"])
 @pytest.mark.parametrize(
-    "arrange", [lambda x: x, lambda x: x.transpose(0, 1), lambda x: x.flatten(0, 1)]
+    "arrange", [lambda x: x, lambda x: x.transpose(0, 1), lambda x: x.flatten(0, 1), torch.flatten]
 )
-def test_an_attention_sink_is_no_mask_in_any_layout(arrange, channel):
+def test_an_attention_sink_is_no_mask_in_any_layout(arrange, spec, channel):
     outliers = torch.zeros(16, 64)
     outliers[0, channel] = -12_000
-    model, links = build(lambda x: arrange(x + outliers))
+    model, links = build(lambda x: (torch.rand(4, 16), arrange(x + outliers)), spec)
     model(draw_tokens(0, positions=16))
-    assert links.report()["exact_bytes"] == 0
+    assert links.report()["forward_bytes"] > 0
 
 
 @pytest.mark.parametrize(

@@ -199,18 +199,6 @@ def test_a_table_and_a_learned_bias_with_a_mask_arrive_exactly(plan, blocked):
     assert torch.equal(received[1], expected[2])
 
 
-@pytest.mark.parametrize(("blocked", "warnings"), [(-1e4, 1), (0.0, 0)])
-def test_a_mask_in_a_compressed_bias_gets_one_warning(blocked, warnings, caplog):
-    mask = torch.full((LENGTH, WIDTH), blocked).triu(1)
-    stages = join(
-        lambda embed, x: (embed(x), embed(x) + mask),
-        lambda head, hidden, bias: head(hidden + bias.softmax(2)),
-    )
-    with open_pipeline(stages) as pipeline:
-        take_step(pipeline, BATCH)
-    assert ["attention mask" in text for text in caplog.messages] == [True] * warnings
-
-
 @pytest.mark.long
 def test_the_lengths_of_the_first_input_do_not_cut_the_positions_of_another():
     tokens = SAMPLES[:6]

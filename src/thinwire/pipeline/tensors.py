@@ -28,40 +28,47 @@ def is_compressible(x: Tensor) -> bool:
     return x.dtype in _DTYPES and x.numel() >= _MIN_VALUES
 
 
-def is_mask(x: Tensor, rows_first: Tensor | None = None) -> bool:
+def is_mask(x: Tensor) -> bool:
     """Return whether ``x`` has the values of an attention mask, or of a bias that includes one.
 
     Quantizing a mask of 0 and -1e9 would ruin the model. It can't be told by ``requires_grad``,
     which T5's bias has, and which traced stages and DeepSpeed set on all that they receive.
-
-    ``rows_first`` is ``x`` as [rows, positions, ...], if it may have another layout. In that one,
-    an attention sink can't be taken for a position of padding.
     """
     x = local(x.detach())
     values = x.flatten()
     stride = len(values) // _SAMPLED | 1  # An even one would often stay in a single channel.
     sample = to_host(torch.cat([values[:_SAMPLED], values[::stride]]))
-    return len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x, rows_first)
+    return len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x)
 
 
-def has_masked_values(x: Tensor, rows_first: Tensor | None = None) -> bool:
-    """Return whether some positions of ``x`` are as negative as a mask makes them."""
-    if not is_compressible(x):
+def has_masked_values(x: Tensor) -> bool:
+    """Return whether ``x`` is as negative as a mask makes it, in more places than outliers take."""
+    masked = _find_masked(x)
+    if masked is None:
         return False
+    if int(masked.sum()) >= _MASKED_SHARE * x.numel() or bool((x <= _SURELY_MASKED).any()):
+        return True
+    # A mask hides a key from each query. An outlier is in a few tokens.
+    has_keys = x.dim() > 3 or (x.dim() > 1 and x.shape[-2] == x.shape[-1])
+    return has_keys and int(masked.sum((-2, -1)).max()) >= x.shape[-2]
+
+
+def has_masked_ends(x: Tensor) -> bool:
+    """Return whether a row of ``x`` [rows, ..., keys] has its first or last key masked.
+
+    That finds a little padding in a bias of any shape, but also an outlier in such a channel.
+    """
+    masked = _find_masked(x[..., [0, -1]])
+    return masked is not None and bool((masked.all(-2) if x.dim() > 2 else masked).any())
+
+
+def _find_masked(x: Tensor) -> Tensor | None:
+    """Return where ``x`` has the values of a mask, or None if it has none."""
+    if x.dtype not in _DTYPES or not x.numel():
+        return None
     # All values are read, since a sample could miss a few padded positions.
     lowest, highest = to_host(torch.stack(x.detach().aminmax())).tolist()
-    if not (lowest <= _MASKED and highest < -lowest / 8):
-        return False
-    masked = torch.atleast_2d(x.detach() <= _MASKED)
-    if lowest <= _SURELY_MASKED or int(masked.sum()) >= _MASKED_SHARE * x.numel():
-        return True
-    # A mask hides a key from each query. An outlier is in a few tokens, or in one channel.
-    has_keys = x.dim() > 3 or masked.shape[-2] == masked.shape[-1]
-    if has_keys and int(masked.sum((-2, -1)).max()) >= masked.shape[-2]:
-        return True
-    # Otherwise only the first or the last key of a row can be padding.
-    ends = (masked if rows_first is None else rows_first <= _MASKED)[..., [0, -1]]
-    return bool((ends.all(-2) if ends.dim() > 2 else ends).any())
+    return x <= _MASKED if lowest <= _MASKED and highest < -lowest / 8 else None
 
 
 def to_host(x: Tensor) -> Tensor:

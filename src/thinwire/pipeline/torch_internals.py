@@ -229,6 +229,18 @@ def list_sent_outputs(of: Any) -> list[int]:
     return [index for index, stages in receivers for one in stages if one is not None]
 
 
+def list_received_inputs(of: Any) -> list[int]:
+    """Return the index of the input that each of a stage's ``get_fwd_recv_ops`` receives."""
+    inputs = enumerate(of.args_recv_info[0])
+    return [index for index, one in inputs if not one.is_root_arg and one.tensor_meta is not None]
+
+
+def list_answered_inputs(of: Any) -> list[int]:
+    """Return the index of the input whose gradient each of the last ``get_bwd_send_ops`` sent."""
+    answered = [index for index, to in enumerate(of.grad_send_info) if to is not None]
+    return [index for index in answered if of._get_grad_send_meta(index) is not None]
+
+
 def get_loss_fn(schedule: Any) -> Any:
     """Return the loss function of a schedule object."""
     return schedule._loss_fn

@@ -14,7 +14,7 @@ from thinwire.data_parallel.reducer import check_seed
 from thinwire.frame import Direction, Place, Section
 from thinwire.pipeline.cache_warning import CacheWarning
 from thinwire.pipeline.drop_in.evidence import Origins
-from thinwire.pipeline.drop_in.samples import looks_like_mask, needs_samples
+from thinwire.pipeline.drop_in.samples import needs_samples
 from thinwire.pipeline.drop_in.stream import (
     EXACT,
     Arrival,
@@ -28,11 +28,7 @@ from thinwire.pipeline.drop_in.stream import (
 )
 from thinwire.pipeline.drop_in.warnings import Warnings
 from thinwire.pipeline.edge import Edge
-from thinwire.pipeline.tensors import (
-    compute_on_host,
-    is_compressible,
-    to_host,
-)
+from thinwire.pipeline.tensors import compute_on_host, is_compressible, is_mask, to_host
 from thinwire.schemes import Scheme, scheme
 from thinwire.store.references import ReferenceStore
 from thinwire.utils.compatibility import Internal, internal
@@ -122,7 +118,7 @@ class LinkCoder:
         """Add what follows from the tensor's values, and from the scheme."""
         is_forward = label.stream.direction == Direction.FORWARD
         is_exact = label.stream.is_exact or not is_compressible(x)
-        if is_forward and not is_exact and looks_like_mask(x, label.samples):
+        if is_forward and not is_exact and is_mask(x):
             self.warnings.log_once(_LOOKS_LIKE_A_MASK, list(x.shape))
             is_exact = True
         if is_exact:  # These leave no trace in the state, as they also cross in evaluation.

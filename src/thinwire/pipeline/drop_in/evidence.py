@@ -14,8 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from thinwire.pipeline.drop_in.samples import Samples, looks_like_mask
 from thinwire.pipeline.drop_in.stream import Arrival
-from thinwire.pipeline.tensors import is_compressible, is_mask, to_host
+from thinwire.pipeline.tensors import is_compressible, to_host
 from thinwire.utils._torch_internals import TorchDispatchMode, list_tensors
 
 
@@ -130,7 +131,9 @@ class ActivationFinder:
         """Return whether the next forward pass is to run in a ``DataFlow``."""
         return self._is_in_doubt or not (self._known or expects_gradients)
 
-    def find_indices(self, outputs: Sequence[Tensor], flow: DataFlow | None = None) -> set[int]:
+    def find_indices(
+        self, outputs: Sequence[Tensor], samples: Samples | None, flow: DataFlow | None
+    ) -> set[int]:
         """Return the indices of the outputs that are to be compressed."""
         floats = [index for index, x in enumerate(outputs) if x.is_floating_point() and x.dim()]
         candidates = {index for index in floats if is_compressible(outputs[index])}
@@ -139,15 +142,19 @@ class ActivationFinder:
             return candidates
         known = self._known.get(len(outputs), set())
         learned = {index for index in candidates if self._origins.is_learned(outputs[index])}
-        found = {index for index in learned if index in known or not is_mask(outputs[index])}
+        found = _drop_masks(learned, outputs, samples)
         if not found and flow is not None:
-            reached = [
-                i for i in candidates if flow.reaches(outputs[i]) and not is_mask(outputs[i])
-            ]
+            reached = {index for index in candidates if flow.reaches(outputs[index])}
+            reached = _drop_masks(reached, outputs, samples)
             # A smaller one may come from a fixed table that is stored as a parameter.
             largest = max((outputs[index].numel() for index in reached), default=0)
             found = {index for index in reached if outputs[index].numel() == largest}
         if found or flow is not None:
-            self._known[len(outputs)] = found or known
+            self._known[len(outputs)] = found | known
         self._is_in_doubt = len(outputs) not in self._known
-        return found or known & candidates
+        return found or _drop_masks(known & candidates, outputs, samples)
+
+
+def _drop_masks(indices: set[int], outputs: Sequence[Tensor], samples: Samples | None) -> set[int]:
+    is_second = len(indices) > 1
+    return {index for index in indices if not looks_like_mask(outputs[index], samples, is_second)}

@@ -18,7 +18,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from thinwire.frame import Direction
 from thinwire.pipeline.drop_in.evidence import Origins, find_original
 from thinwire.pipeline.drop_in.samples import Samples, looks_like_mask
-from thinwire.pipeline.drop_in.stream import NO_FLAGS, Arrival, Flag, Label, Stream
+from thinwire.pipeline.drop_in.stream import Arrival, Flag, Label, Stream
 from thinwire.pipeline.drop_in.warnings import Warnings
 from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
 from thinwire.pipeline.tensors import is_compressible
@@ -147,14 +147,17 @@ class Labeller:
             return Label(is_training=is_training)
         owner = None if kind == "activation" else self._find_owner(x, peer)
         if kind == "gradient" or owner is not None:
-            return self._label_gradient(owner or self._find_unanswered(x, peer), peer)
+            arrival = owner or self._find_unanswered(x, peer)
+            if arrival is None or (kind == "gradient" and arrival.stream.is_exact):
+                return Label(Stream(Direction.BACKWARD), is_training=True)
+            return self._label_gradient(arrival, peer)
         microbatch = self._microbatch
         slot = _Slot(microbatch.edge, microbatch.floats, peer, x.dtype, x.dim())
         if kind == "activation":
             return self._label_activation(is_training)
         is_passed_on = x.grad_fn is None and self._origins.is_exact(x)
         unanswered = None if x.requires_grad or is_passed_on else self._find_unanswered(x, peer)
-        is_mask = is_compressible(x) and looks_like_mask(x, microbatch.samples)
+        is_mask = looks_like_mask(x, microbatch.samples, is_second=microbatch.activations > 0)
         if not (is_passed_on or is_mask) and self._is_activation(x, slot, unanswered):
             return self._label_activation(is_training)
         if unanswered is not None:
@@ -238,12 +241,10 @@ class Labeller:
         }
         return min(fitting, key=lambda arrival: arrival not in finished, default=None)
 
-    def _label_gradient(self, arrival: Arrival | None, peer: int) -> Label:
-        if arrival is None:
-            return Label(Stream(Direction.BACKWARD), is_training=True)
+    def _label_gradient(self, arrival: Arrival, peer: int) -> Label:
         if arrival in self._unanswered[peer]:
             self._unanswered[peer].remove(arrival)
-        return Label(Stream(Direction.BACKWARD, arrival.stream.edge), None, True, NO_FLAGS, arrival)
+        return arrival.label_gradient()
 
 
 def _get_width(x: Tensor) -> int:

@@ -83,7 +83,7 @@ class Links(LinkCoder):
     * An activation requires a gradient, or is a detached copy of a tensor that does. Under
       ``torch.no_grad()``, it has the place after ``see`` that an activation had in training, and
       changes no cache. A stage's only float tensor is one from the second micro-batch on.
-    * A gradient is the ``grad`` of a received tensor. It may also be a copy, if it has the size of
+    * A gradient is the ``grad`` of a received activation. It may also be a copy, if it has the size of
       an activation that has come from its receiver and was not answered yet.
     * All other tensors arrive unchanged. So do attention masks, tensors of fewer than 64 values,
       and those with an infinity or a NaN, whatever their kind.
@@ -394,8 +394,8 @@ class Links(LinkCoder):
         if self._failure is not None:
             raise LinkError(f"the links of rank {self._rank} have ended: {self._failure}")
         try:
-            self._mailbox.check()
             devices.refuse_graph_capture()
+            self._mailbox.check()
             try:
                 yield
             except TransportError as error:

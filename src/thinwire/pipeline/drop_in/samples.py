@@ -15,7 +15,7 @@ from torch import Tensor
 
 from thinwire.data_parallel.synchronize import local
 from thinwire.frame import Kind, Section
-from thinwire.pipeline.tensors import is_mask, to_host
+from thinwire.pipeline.tensors import has_masked_ends, is_compressible, is_mask, to_host
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import RAW, keys_digest
 from thinwire.utils._torch_internals import list_tensors
@@ -115,10 +115,14 @@ def has_positions_first(x: Tensor, samples: Samples | None) -> bool:
     return x.shape[0] != len(samples.ids) == x.shape[1]
 
 
-def looks_like_mask(x: Tensor, samples: Samples | None) -> bool:
-    """Return whether a tensor between stages has the values of an attention mask."""
+def looks_like_mask(x: Tensor, samples: Samples | None, is_second: bool) -> bool:
+    """Return whether a tensor that ``is_second`` to an activation, or may be one, holds a mask."""
+    if not is_compressible(x):
+        return False
     x = local(x.detach())
-    return is_mask(x, put_rows_first(x, samples))
+    # Only with the rows first can an attention sink be told from a position of padding.
+    may_be_padded = x.dim() > 1 and (is_second or samples is not None)
+    return is_mask(x) or (may_be_padded and has_masked_ends(put_rows_first(x, samples)))
 
 
 def put_rows_first(x: Tensor, samples: Samples | None) -> Tensor:

@@ -168,7 +168,7 @@ class _StageHooks:
         self._inputs: dict[int, list[Receive]] = collections.defaultdict(list)
         self._gradients: dict[int, list[Receive]] = collections.defaultdict(list)
         self._activations: dict[int, set[int]] = {}
-        self._unanswered: dict[int, list[Arrival]] = {}
+        self._arrivals: dict[int, list[Arrival]] = {}
 
     def get_fwd_recv_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:
         for op in original(fwd_chunk_id):
@@ -185,27 +185,28 @@ class _StageHooks:
         *rest: Any,
         **options: Any,
     ) -> Any:
-        received = []
-        self._unanswered[fwd_chunk_id] = []
-        for receive in self._inputs.pop(fwd_chunk_id, ()):
-            arrival = self._links.finish_receive(receive)
+        receives = self._inputs.pop(fwd_chunk_id, [])
+        self._arrivals[fwd_chunk_id] = [self._links.finish_receive(one) for one in receives]
+        for arrival in self._arrivals[fwd_chunk_id]:
             if arrival.samples is not None:
                 self._samples[fwd_chunk_id] = arrival.samples
-            if not arrival.stream.is_exact:
-                received.append(receive.into)
-                self._unanswered[fwd_chunk_id].append(arrival)
         if self._stage.is_first:
             # Keyword arguments often change between the visits of a sample, such as its weight.
             inputs = list_tensors(args) or kwargs
             with compute_on_host():
                 self._samples[fwd_chunk_id] = identify_samples(inputs, self._links.forward_scheme)
-        flow = DataFlow(received) if self._needs_trial() else None
+        flow = None
+        if self._needs_trial():
+            flow = DataFlow(
+                one.into for one in receives if not self._links.origins.is_exact(one.into)
+            )
         # Another schedule may run this stage too.
         with self._links.broadcast_errors(), flow or contextlib.nullcontext():
             output = original(fwd_chunk_id, args, kwargs, *rest, **options)
         if not self._stage.is_last:
             outputs = [output] if isinstance(output, Tensor) else output
-            self._activations[fwd_chunk_id] = self._finder.find_indices(outputs, flow)
+            samples = self._samples.get(fwd_chunk_id)
+            self._activations[fwd_chunk_id] = self._finder.find_indices(outputs, samples, flow)
         return output
 
     def _needs_trial(self) -> bool:
@@ -248,14 +249,13 @@ class _StageHooks:
             return original(bwd_chunk_id, *args, **kwargs)
 
     def get_bwd_send_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
-        unanswered = self._unanswered.pop(bwd_chunk_id, [])
-        for number, op in enumerate(original(bwd_chunk_id)):
-            arrival = next((one for one in unanswered if one.fits(op.tensor)), None)
-            edge = self._stage.stage_index - 1
-            if arrival is not None:
-                unanswered.remove(arrival)
-                edge = arrival.stream.edge  # In a traced model, it may have skipped stages.
-            stream = Stream(Direction.BACKWARD, edge, number)
-            label = Label(stream, is_training=True, flags=Flag.RETURNING, answers=arrival)
+        ops = original(bwd_chunk_id)
+        if not ops:
+            return []
+        received = torch_internals.list_received_inputs(self._stage)
+        arrivals = dict(zip(received, self._arrivals.pop(bwd_chunk_id), strict=True))
+        answered = torch_internals.list_answered_inputs(self._stage)
+        for number, (index, op) in enumerate(zip(answered, ops, strict=True)):
+            label = arrivals[index].label_gradient(number)._replace(flags=Flag.RETURNING)
             self._links.start_send(op.tensor, op.peer, label)
         return []

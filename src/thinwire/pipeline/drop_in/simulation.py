@@ -174,15 +174,15 @@ class SimulatedLinks(LinkCoder):
         places = [place for place, x in enumerate(leaves) if isinstance(x, Tensor)]
         tensors = [leaves[place] for place in places]
         trained = [number for number, x in enumerate(tensors) if x.requires_grad]
-        compressed = self._finders[index].find_indices(tensors, self._flow)
+        compressed = self._finders[index].find_indices(tensors, self._samples, self._flow)
         for number in sorted(compressed.union(trained)):
             activations = UNCOMPRESSED
             if number in compressed:
                 activations = Stream(Direction.FORWARD, edge, number)
             # A stage numbers only the gradients that it sends.
-            gradients = Stream(Direction.BACKWARD, edge, sum(other < number for other in trained))
+            earlier = sum(other < number for other in trained)
             label = Label(activations, self._samples, torch.is_grad_enabled())
-            crossed = _Link.apply(tensors[number], self._carry, label, gradients)  # type: ignore[no-untyped-call]
+            crossed = _Link.apply(tensors[number], self._carry, label, earlier)  # type: ignore[no-untyped-call]
             leaves[places[number]] = crossed
             if self._flow is not None and number in compressed:
                 self._flow.add([crossed])
@@ -208,13 +208,13 @@ class _Hook:
 
 
 class _Link(torch.autograd.Function):
-    """Carries a tensor over one link, and its gradient over the link of ``gradients``."""
+    """Carries a tensor over one link, and its gradient back, after ``earlier`` others."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, carry: _Carry, label: Label, gradients: Stream) -> Tensor:
+    def forward(ctx: Any, x: Tensor, carry: _Carry, label: Label, earlier: int) -> Tensor:
         received, arrival = carry(x, label)
         ctx.carry = carry
-        ctx.label = Label(gradients, is_training=True, answers=arrival)
+        ctx.label = arrival.label_gradient(earlier)
         return received
 
     @staticmethod

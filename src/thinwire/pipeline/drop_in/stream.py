@@ -85,6 +85,13 @@ class Arrival:
         """Whether its stream and its samples tell a stage which micro-batch it has."""
         return self.stream.direction == Direction.FORWARD or Flag.FIRST in self.flags
 
+    def label_gradient(self, number: int = 0) -> Label:
+        """Return the label of its gradient, the ``number``-th that its stage sends back."""
+        if self.stream.is_exact:
+            return Label(is_training=True)
+        stream = Stream(Direction.BACKWARD, self.stream.edge, number)
+        return Label(stream, is_training=True, answers=self)
+
     def fits(self, x: Tensor) -> bool:
         """Return whether ``x`` could be this tensor's gradient, also if it is flattened."""
         return x.numel() == self.shape.numel() and x.dtype == self.dtype
@@ -206,7 +213,8 @@ class StreamSender(StreamEnd, Encoder):
         number = label.stream.number
         flags = label.flags
         microbatch = 0
-        if label.answers is not None:
+        # With tensor parallelism, a gradient may be sharded otherwise than its activation.
+        if label.answers is not None and label.answers.fits(x):
             x = x.reshape(label.answers.shape)
             microbatch = label.answers.microbatch
         if rows.has_positions_first(x, label.samples):

@@ -29,7 +29,7 @@ from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
-from thinwire.pipeline.tensors import has_masked_values, is_mask
+from thinwire.pipeline.tensors import has_masked_ends, has_masked_values, is_mask
 from thinwire.schemes import FastMessage, Scheme, Value, Visit
 from thinwire.schemes.base import RAW, check_finite
 from thinwire.schemes.mask import MaskEnd
@@ -216,7 +216,7 @@ class LinkSender(LinkEnd, Encoder):
         elif not boundary.coded:
             payload = RAW.encode(x, out=out)
             sections = [Section(Kind.VALUE, "raw", x.dtype, tuple(x.shape), payload)]
-        elif self.may_hold_mask(boundary) and has_masked_values(x):
+        elif self.may_hold_mask(boundary) and (has_masked_values(x) or has_masked_ends(x)):
             one_row = Visit(None, (x.numel(),), torch.zeros(1).long(), padded=False)
             sections = _EXACT.sender().encode(x.detach()[None, None], 0, one_row, out)
         else:
@@ -250,7 +250,7 @@ class LinkSender(LinkEnd, Encoder):
         seed = self.visit(boundary, microbatch, max_shape).seeds[:1]
         one_row = Visit(None, (x.numel(),), seed, padded=False)
         # Its layout was only guessed. It may be a learned bias with a mask, which must stay exact.
-        if self.place.direction == Direction.FORWARD and is_mask(x, arranged):
+        if self.place.direction == Direction.FORWARD and is_mask(x):
             return self._encode_unarranged(_EXACT, x, one_row, out)
         with contextlib.suppress(NonFiniteError):
             if arranged is not None and self._can_use_scheme(boundary, arranged, microbatch):
