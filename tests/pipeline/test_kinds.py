@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 import thinwire as tw
 from thinwire.pipeline.drop_in import mailbox
@@ -124,8 +125,20 @@ def test_what_is_computed_from_exact_tensors_stays_exact_though_it_requires_a_gr
     links[0].see(TOKENS)
     _, hidden = carry(links, 0, 1, compute())
     _, positions = carry(links, 0, 1, TOKENS.float())
-    assert carry(links, 1, 2, (positions.requires_grad_() + 1).cos())[0] == "exact"
+    assert carry(links, 1, 2, (positions.requires_grad_() + 0.5).cos())[0] == "exact"
     assert carry(links, 1, 2, hidden.requires_grad_().cos())[0] == "forward"
+
+
+def test_what_passes_through_reentrant_checkpointing_stays_exact():
+    def run_block(hidden, side):
+        return checkpoint(lambda x, y: (x.tanh(), y), hidden, side, use_reentrant=True)
+
+    links = connect(3)
+    links[0].see(TOKENS)
+    first = [carry(links, 0, 1, x) for x in run_block(compute(), TOKENS.float())]
+    _, table = carry(links, 0, 1, torch.randn(SHAPE))
+    second = [carry(links, 1, 2, x) for x in run_block(first[0][1].requires_grad_(), table)]
+    assert [kind for kind, _ in first + second] == ["forward", "exact"] * 2
 
 
 @pytest.mark.parametrize("is_training", [False, True])

@@ -31,6 +31,8 @@ def is_compressible(x: Tensor) -> bool:
 def is_mask(x: Tensor) -> bool:
     """Return whether ``x`` has the values of an attention mask, or of a bias that includes one.
 
+    Positions count too, since they are as useless when they are a little off.
+
     Quantizing a mask of 0 and -1e9 would ruin the model. It can't be told by ``requires_grad``,
     which T5's bias has, and which traced stages and DeepSpeed set on all that they receive.
     """
@@ -38,7 +40,8 @@ def is_mask(x: Tensor) -> bool:
     values = x.flatten()
     stride = len(values) // _SAMPLED | 1  # An even one would often stay in a single channel.
     sample = to_host(torch.cat([values[:_SAMPLED], values[::stride]]))
-    return len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x)
+    are_whole = x.dtype in _DTYPES and torch.equal(sample, sample.round())
+    return are_whole or len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x)
 
 
 def has_masked_values(x: Tensor) -> bool:

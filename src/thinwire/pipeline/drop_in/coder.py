@@ -47,8 +47,8 @@ _LACKS_SAMPLES = (
     "micro-batch"
 )
 _LOOKS_LIKE_A_MASK = (
-    "a tensor of shape %s is sent uncompressed whenever it has the values of an attention mask: "
-    "very few different ones, or very negative ones"
+    "a tensor of shape %s is sent uncompressed whenever it has the values of an attention mask or "
+    "of positions: very few different ones, very negative ones, or only whole numbers"
 )
 
 
@@ -122,6 +122,8 @@ class LinkCoder:
             self.warnings.log_once(_LOOKS_LIKE_A_MASK, list(x.shape))
             is_exact = True
         if is_exact:  # These leave no trace in the state, as they also cross in evaluation.
+            if is_forward and label.stream.number == 0:  # It still begins its micro-batch.
+                label = label._replace(flags=label.flags | Flag.FIRST)
             return label._replace(stream=Stream(Direction.CONTROL, label.stream.edge))
         if not label.is_training:
             return label

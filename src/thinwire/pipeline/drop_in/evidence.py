@@ -47,8 +47,11 @@ class Origins:
 
         Traced stages and DeepSpeed make all float tensors that they receive require one.
         """
+        # Reentrant checkpointing gives a gradient to all that passes through it.
+        if not x.requires_grad or self.is_exact(x):
+            return False
         if x.grad_fn is None:
-            return x.requires_grad and not self.is_exact(x)
+            return True
         stack = [x.grad_fn]
         seen = set(stack)
         while stack:

@@ -155,7 +155,7 @@ class Labeller:
         slot = _Slot(microbatch.edge, microbatch.floats, peer, x.dtype, x.dim())
         if kind == "activation":
             return self._label_activation(is_training)
-        is_passed_on = x.grad_fn is None and self._origins.is_exact(x)
+        is_passed_on = self._origins.is_exact(x)
         unanswered = None if x.requires_grad or is_passed_on else self._find_unanswered(x, peer)
         is_mask = looks_like_mask(x, microbatch.samples, is_second=microbatch.activations > 0)
         if not (is_passed_on or is_mask) and self._is_activation(x, slot, unanswered):

@@ -83,10 +83,10 @@ class Links(LinkCoder):
     * An activation requires a gradient, or is a detached copy of a tensor that does. Under
       ``torch.no_grad()``, it has the place after ``see`` that an activation had in training, and
       changes no cache. A stage's only float tensor is one from the second micro-batch on.
-    * A gradient is the ``grad`` of a received activation. It may also be a copy, if it has the size of
-      an activation that has come from its receiver and was not answered yet.
-    * All other tensors arrive unchanged. So do attention masks, tensors of fewer than 64 values,
-      and those with an infinity or a NaN, whatever their kind.
+    * A gradient is the ``grad`` of a received activation. It may also be a copy, if it has the
+      size of an activation that has come from its receiver and was not answered yet.
+    * All other tensors arrive unchanged. So do attention masks, whole numbers, tensors of fewer
+      than 64 values, and those with an infinity or a NaN, whatever their kind.
 
     Args:
         group: The process group of the pipeline. Default: the default process group.
