@@ -49,12 +49,16 @@ def compress_megatron(model, **options) -> tw.Links:
     """
     links = tw.Links(parallel_state.get_pipeline_model_parallel_group(), **options)
 
+    def isend(tensor, dst, kind):
+        # Megatron's layers record a graph even in an evaluation, which would pass for training.
+        return links.isend(tensor.detach(), dst, kind=kind)
+
     def start_transfers(*, prev_pipeline_rank, next_pipeline_rank, group, **tensors):
         # Two ranks may exchange both kinds, so each end must start with the activation.
         starts = {
-            "send_next": partial(links.isend, dst=next_pipeline_rank, kind="activation"),
+            "send_next": partial(isend, dst=next_pipeline_rank, kind="activation"),
             "recv_prev": partial(links.irecv, src=prev_pipeline_rank),
-            "send_prev": partial(links.isend, dst=prev_pipeline_rank, kind="gradient"),
+            "send_prev": partial(isend, dst=prev_pipeline_rank, kind="gradient"),
             "recv_next": partial(links.irecv, src=next_pipeline_rank),
         }
         requests = {}

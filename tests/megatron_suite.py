@@ -128,7 +128,7 @@ def test_an_evaluation_sends_compressed_activations_and_no_gradients(layout, ran
 
 
 def test_an_evaluation_leaves_the_cache_as_it_is(ranks):
-    # Megatron's outputs require a gradient even under `torch.no_grad()`.
+    # Megatron's outputs have a `grad_fn` even under `torch.no_grad()`.
     for runs in ranks:
         run = runs["compressed"]
         assert run.evaluated["cache_bytes"] == run.trained["cache_bytes"]
