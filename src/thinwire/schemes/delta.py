@@ -19,11 +19,12 @@ function, so that their copies are bit-identical.
 
 The option ``by`` names sources of predictions, such as a position's token (see ``predicted``). Both
 ends then predict each value from these, and each change from its reference, and only the error of
-that prediction is coded. Each row scales its prediction by the gain that makes this error smallest.
+that prediction is coded. Each row scales its prediction by the gain that makes this error smallest,
+which is 0 if the prediction would harm.
 
 The option ``weighted`` gives weighted AQ-SGD (``aq_sgd/weighted.py``), which quantizes more finely
-where earlier gradients were larger. Only first visits are then predicted from their tokens, and
-steps 3 and 4 are left out.
+where earlier gradients were larger. Only first visits and the values of step 3 are then predicted
+from their tokens, and step 4 is left out.
 """
 
 from __future__ import annotations

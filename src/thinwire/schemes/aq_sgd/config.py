@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 
 import torch
 
@@ -76,7 +77,7 @@ class AQSGDConfig:
         """Whether the channels' means are subtracted as they are, for the codec ``entropy``.
 
         It sends outliers apart itself, within its budget. They would distort the gain of a row,
-        which is therefore 1.
+        which is therefore 1, unless the means harm that row.
         """
         has_means = self.predict_from == "mean" or self.weighted
         return has_means and all(isinstance(coder, Entropy) for coder in self.codecs)
@@ -90,6 +91,11 @@ class AQSGDConfig:
     def codecs(self) -> set[Codec]:
         """All codecs that it uses."""
         return {self.change, self.first, self.second}
+
+
+def is_measured(energy: float) -> bool:
+    """Return whether a float32 sum of squares is safe from overflow and underflow."""
+    return 1e-20 < energy < math.inf
 
 
 def negligible_share(dtype: torch.dtype) -> float:

@@ -3,24 +3,28 @@
 Both ends learn the same predictor from the values that were sent. Let e be its prediction of a
 row's change, or of its value at a first visit, and g the gain that leaves the smallest difference.
 The algorithm then runs with m + g e in the place of m, and a byte beside the row holds g. The
-outliers of a tensor are sent apart, as ``outliers.py`` says.
+outliers of a tensor are sent apart, as ``outliers.py`` says. With ``has_unit_gain``, g is 1. In any
+case it is 0 where ``harm.py`` finds that e harms.
 """
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import math
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from thinwire.codecs.base import saturated
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.frame import Kind, Section
-from thinwire.schemes.aq_sgd import algorithm
+from thinwire.schemes.aq_sgd import algorithm, harm
 from thinwire.schemes.aq_sgd.changes import (
     Energies,
     RowQuantizer,
@@ -68,6 +72,22 @@ class _Estimate:
         factors = gains.to(torch.float32) / _UNIT_GAIN
         return ops(self.expected).add_scaled(self.references, self.expected, factors)
 
+    def find_harmed_rows(self, a: Tensor) -> NDArray[np.bool_]:
+        """Return which rows of ``a`` the codec ``entropy`` sends better without ``expected``."""
+        assert self.expected is not None
+        shape = self.group.shape
+        width = shape[-1] if len(shape) > 1 else 1  # the codec's tokens, also for images
+        lengths = self.group.lengths or [a.shape[1]] * len(a)
+        positions = harm.choose_positions(lengths, width)
+
+        def sample(rows: Tensor) -> NDArray[np.float32]:
+            return harm.take_tokens(rows.reshape(len(rows), -1, width), positions)
+
+        values = sample(a)
+        if self.references is not None:
+            values -= sample(self.references)
+        return harm.find_harmed_rows(values, sample(self.expected), lengths)
+
 
 class PredictingEnd(AQSGDEnd):
     """Adds the predictor, which is ``learned``."""
@@ -84,15 +104,27 @@ class PredictingEnd(AQSGDEnd):
         #: The outliers of the tensor that is being coded.
         self._outliers: Outliers | None = None
         self._predicted_formats: dict[tuple[Any, ...], PredictedFormat | None] = {}
+        #: This step's rows, by whether they are changes and whether their prediction has harmed.
+        self._row_counts: collections.Counter[tuple[bool, bool]] = collections.Counter()
 
     def begin_step(self, visits: Sequence[Visit], dense: bool = False) -> None:
         super().begin_step(visits, dense)
         self.learned.begin()
         self.sent_values.clear()
+        self._row_counts.clear()
         limit_cache(self._predicted_formats)
 
     def end_step(self) -> None:
+        for is_change in (False, True):
+            # Means forget slowly, so those that have harmed most rows are replaced by this step's.
+            if self._row_counts[is_change, True] > self._row_counts[is_change, False]:
+                self.learned.forget_means(is_change)
+        self._row_counts.clear()
         self.learned.end_step()
+
+    def count_harmed_rows(self, is_harmed: NDArray[np.bool_], is_change: bool = False) -> None:
+        """Count rows that were coded with a gain of 1, or of 0 where ``is_harmed``."""
+        self._row_counts.update((is_change, flag) for flag in is_harmed.tolist())
 
     def inherit_state(self, other: End) -> None:
         super().inherit_state(other)
@@ -136,9 +168,11 @@ class PredictingEnd(AQSGDEnd):
         outliers = self._outliers
         return outliers is not None and outliers.put(m, group.rows, group.shape, group.lengths)
 
-    def _learn(self, estimate: _Estimate, m: Tensor) -> None:
+    def _learn(self, estimate: _Estimate, gains: Tensor | None, m: Tensor) -> None:
         """Learn from ``m`` float32 [rows, n], which was decoded relative to ``estimate``."""
         group = estimate.group
+        if gains is not None and self.config.has_unit_gain:
+            self.count_harmed_rows(gains.cpu().numpy() == 0, estimate.references is not None)
         if self.keeps and self.store is None:
             self.sent_values[group.microbatch] = m
         self.learned.note(group, estimate.prediction, m, estimate.references)
@@ -206,7 +240,7 @@ class PredictingSender(PredictingEnd, AQSGDSender):
         q = self.make_quantizer(kind, rows, message)
         a = rows_at(message.values, rows).to(torch.float32)
         a = self._hide_outliers(zero_padding(a, q.lengths), estimate.references, group)
-        gains = self._find_gains(a, estimate)
+        gains = self._find_gains(a, estimate, q)
         expected = estimate.add_up(gains)
 
         energies: Energies = []
@@ -229,7 +263,7 @@ class PredictingSender(PredictingEnd, AQSGDSender):
             gained.append((kind, _energy(change, group), _energy(a - expected, group)))
 
         def learn() -> None:
-            self._learn(estimate, m)
+            self._learn(estimate, gains, m)
             self.learned.sent(payload.numel(), kind in CHANGES)
             self.gained.extend(gained)
 
@@ -243,7 +277,7 @@ class PredictingSender(PredictingEnd, AQSGDSender):
         outliers = self._outliers
         return a if outliers is None else outliers.hide(a, expected, group.rows, group.shape)
 
-    def _find_gains(self, a: Tensor, estimate: _Estimate) -> Tensor | None:
+    def _find_gains(self, a: Tensor, estimate: _Estimate, q: RowQuantizer) -> Tensor | None:
         """Return the gain that minimizes the difference for each row of ``a``, in uint8 steps.
 
         The result is None if there is no prediction.
@@ -251,10 +285,18 @@ class PredictingSender(PredictingEnd, AQSGDSender):
         if estimate.expected is None:
             return None
         if self.config.has_unit_gain:
-            return torch.full((len(a),), _UNIT_GAIN, dtype=torch.uint8, device=a.device)
+            is_harmed = estimate.find_harmed_rows(a)
+            return torch.from_numpy(np.where(is_harmed, 0, _UNIT_GAIN)).to(a.device, torch.uint8)
         inner, energy = ops(a).dot_products(a, estimate.references, estimate.expected).unbind(1)
         optimal = (_UNIT_GAIN * inner / energy.clamp(min=1e-300)).nan_to_num(0.0)
-        return optimal.round().clamp(0, 255).to(torch.uint8)
+        gains = optimal.round().clamp(0, 255).to(torch.uint8)
+        plain = a if estimate.references is None else a - estimate.references
+        if harm.has_free_offset(plain, q.codec):
+            expected = estimate.add_up(gains)
+            assert expected is not None
+            left = self._hide_outliers(a, expected, estimate.group) - expected
+            gains = gains.masked_fill(_measure_errors(left, q) > _measure_errors(plain, q), 0)
+        return gains
 
 
 class PredictingReceiver(PredictingEnd, AQSGDReceiver):
@@ -319,7 +361,7 @@ class PredictingReceiver(PredictingEnd, AQSGDReceiver):
             y.copy_(saturated(m, y.dtype))
         is_as_sent = expected is None and not has_outliers
         references = self.to_references(kind, m, q, payload if is_as_sent else None)
-        learn = partial(self._learn, estimate, m)
+        learn = partial(self._learn, estimate, gains, m)
         return CodedRows(kind, rows, payload, references, on_commit=learn)
 
 
@@ -333,6 +375,12 @@ def _as_stored_rows(expected: Tensor, lengths: Sequence[int] | None) -> tuple[St
         before = tuple(row[:length] for row, length in zip(before, lengths, strict=True))
         after = tuple(row[:length] for row, length in zip(after, lengths, strict=True))
     return StoredRows(before, after, REFERENCE_FORMATS["fp32"]), m
+
+
+def _measure_errors(rows: Tensor, q: RowQuantizer) -> Tensor:
+    """Return the norm of the error with which ``q`` codes each of ``rows``."""
+    errors: Tensor = (q.decode(q.encode(rows)) - rows).cpu().double().norm(dim=1)
+    return errors.to(torch.float32).to(rows.device)
 
 
 def _concat(gains: Tensor, payload: Tensor, out: Tensor | None) -> Tensor:

@@ -16,7 +16,7 @@ from torch import Tensor
 from thinwire.codecs.reference_format import ReferenceFormat
 from thinwire.frame import Kind, Section, entry, state
 from thinwire.native import Bound, addresses
-from thinwire.schemes.aq_sgd.config import negligible_share
+from thinwire.schemes.aq_sgd.config import is_measured, negligible_share
 from thinwire.schemes.base import FastMessage, Form, keys_digest
 from thinwire.utils.errors import NonFiniteError
 
@@ -91,7 +91,7 @@ class FastChange(_FastVisit):
             return False
         min_share = self._format.min_share
         for change, value in energies:
-            if not min_share * value < change <= value:
+            if not is_measured(value) or not min_share * value < change <= value:
                 return False
         self._end.swap_references(self._held, before, after)
         return True

@@ -1,7 +1,7 @@
 """Prepared messages with prediction, for whole rows of one kind on the CPU.
 
-A message takes one kernel call. Outliers, changes larger than their values, and steps that send a
-new map take the general path, which gives the same bytes and the same state.
+A message takes one kernel call. Outliers, large offsets, changes larger than their values, and
+steps that send a new map take the general path, which gives the same bytes and the same state.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from thinwire.codecs.integer import Integer
 from thinwire.codecs.tile import Tile
 from thinwire.frame import Kind, Section, entry, state
 from thinwire.native.expected import PredictedStep, takes
-from thinwire.schemes.aq_sgd import outliers
-from thinwire.schemes.aq_sgd.config import CHANGES
+from thinwire.schemes.aq_sgd import harm, outliers
+from thinwire.schemes.aq_sgd.config import CHANGES, is_measured
 from thinwire.schemes.aq_sgd.prepared import Rows
 from thinwire.schemes.base import FastMessage, Form, Visit, keys_digest
 from thinwire.schemes.prediction import Prediction, RowGroup, form_of
@@ -129,7 +129,11 @@ class FastPredicted(FastMessage):
         )
         if energies is None:
             return False
-        if any(left > value for left, value in energies):
+        if any(left > value or not is_measured(value) for left, value in energies):
+            return False
+        # These values are rounded, so a lower limit leaves all doubtful rows to the general path.
+        decoded = buffers.observed.view(self.form.shape[0], -1)
+        if harm.has_free_offset(decoded, fmt.coder, deviations=3.5):
             return False
         self._commit(buffers)
         learned.sent(self.form.nbytes, self._change)

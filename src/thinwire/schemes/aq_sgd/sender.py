@@ -15,7 +15,7 @@ from thinwire.codecs.base import Codec, unfit_value
 from thinwire.frame import Kind, Section
 from thinwire.schemes.aq_sgd import algorithm
 from thinwire.schemes.aq_sgd.changes import RowQuantizer, send_changes
-from thinwire.schemes.aq_sgd.config import CHANGES, negligible_share
+from thinwire.schemes.aq_sgd.config import CHANGES, is_measured, negligible_share
 from thinwire.schemes.aq_sgd.end import AQSGDEnd, CodedRows
 from thinwire.schemes.base import Sender, Visit
 from thinwire.schemes.rows import (
@@ -26,6 +26,7 @@ from thinwire.schemes.rows import (
     rows_at,
     seeds_at,
     to_rows,
+    zero_padding,
 )
 from thinwire.utils.errors import NonFiniteError
 
@@ -108,6 +109,8 @@ class AQSGDSender(AQSGDEnd, Sender):
         if kind in CHANGES:
             negligible = negligible_share(message.values.dtype)
             for row, (change, value) in zip(rows, coded.energies, strict=True):
+                if not is_measured(value):
+                    change, value = self._measure_in_float64(row, message)
                 if change > value and self.config.resends_values:
                     too_large.append(row)
                 elif change <= negligible * value and coded.may_skip_rows:
@@ -122,6 +125,13 @@ class AQSGDSender(AQSGDEnd, Sender):
         if unchanged:
             groups.append(CodedRows(Kind.SAME, unchanged, coded.payload[:0]))
         return groups
+
+    def _measure_in_float64(self, row: int, message: Message) -> tuple[float, float]:
+        """Return the sums of squares of a row's change, and of its value."""
+        values = zero_padding(message.values[row, None], lengths_at(message.visit, [row]))
+        a = values.cpu().double()
+        m = self.read_references([row], message.visit, a.shape[1]).cpu()
+        return float((a - m).square().sum()), float(a.square().sum())
 
     def make_section(self, coded: CodedRows, message: Message) -> Section:
         """Return the section of some rows, with the versions of their present references."""

@@ -3,10 +3,14 @@
 All rows of a message are coded together, with one step size, within the sum of their budgets. The
 payloads of its sections are therefore consecutive parts of one stream. Dense steps, and tensors
 other than [rows, positions, width], take the general path.
+
+The sender first tries each row's prediction. A row that its reference would harm is sent as
+``RESEED``, which is predicted like a first visit. A row that the means would harm is not predicted.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -22,35 +26,40 @@ from thinwire.codecs.entropy import Entropy
 from thinwire.frame import Kind, Section
 from thinwire.native.tensors import DTYPES
 from thinwire.native.weighting import REFERENCE, Prediction
-from thinwire.schemes.aq_sgd import weighted
+from thinwire.schemes.aq_sgd import harm, weighted
 from thinwire.schemes.aq_sgd.config import CHANGES, AQSGDConfig
 from thinwire.schemes.aq_sgd.end import CodedRows
 from thinwire.schemes.aq_sgd.prediction import PredictingEnd, PredictingReceiver, PredictingSender
 from thinwire.schemes.aq_sgd.sender import Message
 from thinwire.schemes.base import End, Visit, expect_sections
 from thinwire.schemes.prediction import FrozenExpectations, sensitivities
+from thinwire.schemes.prediction.ops import ops
 from thinwire.schemes.prediction.sources import Target, Token
 from thinwire.schemes.prediction.token_statistics import TokenStatistics, WeightedExpectations
 from thinwire.schemes.rows import keys_at
 from thinwire.utils.errors import FrameError, NonFiniteError
 
-_KINDS = (Kind.VALUE, Kind.FIRST, Kind.REPAIR, *CHANGES)
+_KINDS = (Kind.VALUE, Kind.FIRST, Kind.REPAIR, Kind.RESEED, *CHANGES)
 _FRAME_BYTES = 128  # A budget leaves this much for the headers of the frame.
 _LEAST_SHARE = 0.8  # The values get this share of the budget even in a very small message.
 _NARROW = 512  # Of tokens that are n times as wide, every n-th is learned from, to save time.
 _CHANNELS_EVERY = 4  # The weights of the channels are sent every so many steps.
+_FAR = 8  # A reference is of no use if its largest value is this many times that of its row.
 
 
 class _Tokens(NamedTuple):
     """What both ends know of a message before it is coded.
 
-    ``ids`` and ``slots`` have an entry for each valid token. ``m`` is float32 [rows, values]. It
-    holds the references at first, and the decoded values in the end.
+    ``is_change`` and ``is_harmed`` have an entry for each row, and the latter marks those that are
+    not predicted. ``ids`` and ``slots`` have one for each valid token. ``m`` is float32 [rows,
+    values]. It holds the references at first, and the decoded values in the end.
     """
 
     microbatch: int
     visit: Visit
     kinds: list[Kind]
+    is_change: NDArray[np.bool_]
+    is_harmed: NDArray[np.bool_]
     ids: NDArray[np.int64]
     slots: NDArray[np.int64]
     statistics: TokenStatistics
@@ -111,28 +120,39 @@ class _WeightedEnd(PredictingEnd):
         known = self._predictor.tokens
         return known if known and known.table.width == width else TokenStatistics(width)
 
-    def _look_up_tokens(self, m: Tensor, width: int, microbatch: int, visit: Visit) -> _Tokens:
+    def _look_up_tokens(
+        self,
+        m: Tensor,
+        width: int,
+        microbatch: int,
+        visit: Visit,
+        kinds: list[Kind],
+        is_harmed: NDArray[np.bool_],
+    ) -> _Tokens:
         """Read the references into ``m`` [rows, values], and find the means of the other tokens."""
         rows = len(m)
         positions = m.shape[1] // width
-        kinds = self.get_kinds(microbatch, visit)
         lengths = np.array(visit.lengths)
         places = np.flatnonzero(np.arange(positions) * width < lengths[:, None]).astype(np.int64)
         ids = Token().ids(visit.context, rows, positions).numpy().ravel()[places]
         is_change = np.array([kind in CHANGES for kind in kinds])
         for row, (key, length) in enumerate(zip(self.get_keys(visit), visit.lengths, strict=True)):
-            m[row, length:] = 0
-            if is_change[row]:
+            if length < m.shape[1]:
+                m[row, length:] = 0
+            if is_harmed[row]:  # A reference of zeros predicts nothing.
+                m[row] = 0
+            elif is_change[row]:
                 self.ref_format.read_row(self.references.rows([key])[0], m[row, :length])
         statistics = self._get_statistics(width)
         slots = statistics.get_slots(ids)
         prediction = Prediction(
             places,
-            np.where(is_change[places // positions], REFERENCE, slots),
+            np.where((is_change | is_harmed)[places // positions], REFERENCE, slots),
             statistics.table.values.numpy(),
             statistics.mean.values[0].numpy(),
         )
-        return _Tokens(microbatch, visit, kinds, ids, slots, statistics, prediction, m)
+        of_rows = kinds, is_change, is_harmed
+        return _Tokens(microbatch, visit, *of_rows, ids, slots, statistics, prediction, m)
 
     def _reuse_buffer(self, name: str, rows: int, width: int) -> Tensor:
         """Return memory that the next message takes again, since new pages cost much time."""
@@ -175,7 +195,9 @@ class _WeightedEnd(PredictingEnd):
             self.references.put(keys, references, [len(row) for row in values])
         if self.keeps:
             self.sent_values[tokens.microbatch] = tokens.m
-        unseen = np.flatnonzero(tokens.prediction.slots != REFERENCE)
+        self.count_harmed_rows(tokens.is_harmed[~tokens.is_change])
+        positions = tokens.m.shape[1] // width
+        unseen = np.flatnonzero(~tokens.is_change[tokens.prediction.places // positions])
         chosen = unseen[_choose_sample(len(unseen), width)]
         places = torch.from_numpy(tokens.prediction.places[chosen])
         sample = tokens.m.view(-1, width).index_select(0, places)
@@ -217,15 +239,15 @@ class WeightedSender(_WeightedEnd, PredictingSender):
             m = torch.empty((rows, positions * width), dtype=torch.float32)
         else:
             m = self._reuse_buffer("m", rows, positions * width)
-        tokens = self._look_up_tokens(m, width, message.microbatch, visit)
+        x = message.values
+        a = x.to("cpu", x.dtype if x.dtype in DTYPES else torch.float32).contiguous()
+        tokens = self._choose_predictions(a.view(message.shape), m, message)
         places = tokens.prediction.places
         sensitivity = tokens.statistics.sensitivity
         targets = Target().ids(visit.context, rows, positions).numpy()
         roles = sensitivities.find_roles(targets).ravel()[places]
         q = self._make_weighted_quantizer(tokens, sensitivity.token_codes(roles, tokens.slots))
 
-        x = message.values
-        a = x.to("cpu", x.dtype if x.dtype in DTYPES else torch.float32).contiguous()
         try:
             payload = weighted.send(a.view(-1, width), m.view(-1, width), tokens.prediction, q)
             stream = torch.cat([torch.from_numpy(nibbles(q.token_codes)), payload])
@@ -244,7 +266,25 @@ class WeightedSender(_WeightedEnd, PredictingSender):
             self._next_channel_codes = sensitivity.channel_codes()
             payload = torch.from_numpy(nibbles(self._next_channel_codes))
             sections.append(message.append_side_section(Kind.MAP, payload))
+        if tokens.is_harmed.any():
+            payload = harm.to_payload(tokens.is_harmed)
+            sections.append(message.append_side_section(Kind.APART, payload))
         return sections
+
+    def _choose_predictions(self, a: Tensor, m: Tensor, message: Message) -> _Tokens:
+        """Look up the tokens of ``a`` [rows, positions, width], without predictions that harm."""
+        microbatch, visit = message.microbatch, message.visit
+        look_up = functools.partial(self._look_up_tokens, m, a.shape[2], microbatch, visit)
+        kinds = self.get_kinds(microbatch, visit)
+        no_rows = np.zeros(len(a), np.bool_)
+        tokens = look_up(kinds, no_rows)
+        is_harmed = _find_harmed_rows(a, tokens)
+        if stale_rows := _find_stale_references(a, tokens, is_harmed):
+            for row in stale_rows:
+                kinds[row] = Kind.RESEED
+            tokens = look_up(kinds, no_rows)
+            is_harmed = _find_harmed_rows(a, tokens)
+        return look_up(kinds, is_harmed) if is_harmed.any() else tokens
 
     def _divide_stream(self, stream: Tensor, tokens: _Tokens, message: Message) -> list[Section]:
         """Divide the stream among the kinds of rows by their budgets, as the counters show it."""
@@ -265,15 +305,21 @@ class WeightedReceiver(_WeightedEnd, PredictingReceiver):
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
         if not sections or not self.has_tokens(sections[0].shape, visit):
             return super().decode(sections, microbatch, visit)
+        sections, is_harmed = harm.read_harmed_rows(sections, len(visit.lengths))
         channel_codes = None
-        if sections[-1].kind == Kind.MAP:
+        if sections and sections[-1].kind == Kind.MAP:
             channel_codes = _read_codes(sections[-1].payload, sections[0].shape[2])
             sections = sections[:-1]
         shape = expect_sections(sections, _KINDS, len(visit.lengths), "a weighted tensor")
-        self._check_rows(sections, self.get_kinds(microbatch, visit), visit)
+        kinds = self.get_kinds(microbatch, visit)
+        self._check_rows(sections, kinds, visit)
         rows, positions, width = shape
+        for section in sections:
+            if section.kind == Kind.RESEED:
+                for row in range(rows) if section.rows is None else section.rows:
+                    kinds[row] = Kind.RESEED
         m = torch.empty((rows, positions * width), dtype=torch.float32)
-        tokens = self._look_up_tokens(m, width, microbatch, visit)
+        tokens = self._look_up_tokens(m, width, microbatch, visit, kinds, is_harmed)
         stream = torch.cat([section.payload.cpu() for section in sections])
         packed_codes, payload = stream.tensor_split([(len(tokens.ids) + 1) // 2])
         q = self._make_weighted_quantizer(tokens, _read_codes(packed_codes, len(tokens.ids)))
@@ -299,6 +345,40 @@ class WeightedReceiver(_WeightedEnd, PredictingReceiver):
                 raise FrameError("only one end of the link keeps a reference of these samples")
             if section.predicted != (self._predictor.tokens is not None):
                 raise FrameError("only one end of the link has learned the means of the tokens")
+
+
+def _find_harmed_rows(a: Tensor, tokens: _Tokens) -> NDArray[np.bool_]:
+    """Return which rows of ``a`` [rows, positions, width] are sent better without a prediction."""
+    width = a.shape[2]
+    lengths = tokens.visit.lengths
+    positions = harm.choose_positions(lengths, width)
+    places, slots, table, mean = tokens.prediction
+    sampled = positions + a.shape[1] * np.arange(len(a))[:, None]
+    # An empty row has no token, and may take any other.
+    slots = slots.take(places.searchsorted(sampled), mode="clip")
+    expected = table[slots] + mean
+    if tokens.is_change.any():
+        references = harm.take_tokens(tokens.m.view(a.shape), positions)
+        expected[tokens.is_change] = references[tokens.is_change]
+    return harm.find_harmed_rows(harm.take_tokens(a, positions), expected, lengths)
+
+
+def _find_stale_references(a: Tensor, tokens: _Tokens, is_harmed: NDArray[np.bool_]) -> list[int]:
+    """Return the rows whose references harm, also by a few huge tokens that a sample would miss."""
+    if not tokens.is_change.any():
+        return []
+    rows, _, width = a.shape
+    largest = ops(tokens.m).largest(tokens.m.view(-1, width)).numpy().reshape(rows, -1)
+    peaks = largest.max(1)
+    # Usually a row is as large as its reference at that peak, which saves a pass over the row.
+    at_peaks = np.abs(harm.take_tokens(a, largest.argmax(1)[:, None])).max((1, 2))
+    stale_rows = []
+    for row in np.flatnonzero(tokens.is_change).tolist():
+        least = peaks[row] / _FAR
+        count = tokens.visit.lengths[row] // width
+        if is_harmed[row] or (at_peaks[row] < least and float(a[row, :count].abs().max()) < least):
+            stale_rows.append(row)
+    return stale_rows
 
 
 def _choose_sample(count: int, width: int) -> slice:

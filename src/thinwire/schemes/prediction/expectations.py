@@ -109,6 +109,9 @@ class Expectations:
         if prediction.values is None or prediction.values.shape[1] != form_of(group.shape)[2]:
             return None
         scaled = prediction.values if group.scale == 1.0 else prediction.values * group.scale
+        if prediction.activation is not None:
+            # A map can overflow, and not even a gain of 0 would remove that.
+            scaled = scaled.nan_to_num(0.0, 0.0, 0.0)
         values = _to_rows(scaled, len(group.rows), group.shape)
         if group.lengths is not None:
             values = values.masked_fill(~within(group.lengths, values.shape[1], values.device), 0.0)
@@ -202,6 +205,10 @@ class Expectations:
         """Learn from the observations of a completed step."""
         for expectation in self._all.values():
             expectation.end_step()
+
+    def forget_means(self, change: bool) -> None:
+        """Reset the tables of values or of changes, but keep this step's observations."""
+        self._of(change).tables.forget()
 
     def _get_ids(self, group: RowGroup) -> list[Tensor]:
         """Return the ids from each source, [positions of the rows], from 0 on; 0 stands for
@@ -332,6 +339,9 @@ class FrozenExpectations(Expectations):
         pass
 
     def end_step(self) -> None:
+        pass
+
+    def forget_means(self, change: bool) -> None:
         pass
 
     def offers(self) -> list[Tensor]:

@@ -19,6 +19,9 @@ _DECAY = 0.95  # of older steps' weight, each step
 _RIDGE = 1e-3  # relative to the mean square of the inputs
 _MIN_STEPS = 10  # between two maps
 _SHARE = 64  # send a map after this many times its own bytes
+_LARGEST = 1e36  # of one step's sums, so that the running sums stay within float32
+#: The running sums start again if they are this many times a step's. It is usually 20 at most.
+_STALE = 1 << 12
 #: About how many positions of a message are used for fitting.
 SAMPLED = 64
 
@@ -37,7 +40,16 @@ class Fit:
     def add(self, source: Tensor, target: Tensor) -> None:
         """Add the pairs of ``source`` [n, inputs] and ``target`` [n, outputs], float32, of one
         step."""
-        if self._outer.shape != (source.shape[1], target.shape[1]):
+        if not source.numel():
+            return
+        # These bounds hold for each of the step's sums.
+        largest_input = float(source.abs().max())
+        inner_bound = len(source) * largest_input * largest_input
+        outer_bound = len(source) * largest_input * float(target.abs().max())
+        if not (inner_bound < _LARGEST and outer_bound < _LARGEST):
+            return
+        is_stale = _is_stale(self._inner, inner_bound) or _is_stale(self._outer, outer_bound)
+        if is_stale or self._outer.shape != (source.shape[1], target.shape[1]):
             self.forget()
             self._inner = source.new_zeros(source.shape[1], source.shape[1])
             self._outer = source.new_zeros(source.shape[1], target.shape[1])
@@ -80,3 +92,8 @@ class Fit:
             raise ValueError("the saved counts are invalid")
         self._steps, self._sent = counts.tolist()
         self._inner, self._outer = inner, outer
+
+
+def _is_stale(sums: Tensor, bound: float) -> bool:
+    """Return whether steps whose sums are within ``bound`` would hardly change ``sums``."""
+    return bound > 0 and bool((sums.diagonal().abs() > _STALE * bound).any())

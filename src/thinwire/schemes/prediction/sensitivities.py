@@ -12,6 +12,7 @@ need another pass over each message, and would save at most 0.05 bits more.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -129,8 +130,13 @@ class Sensitivity:
 
 def to_weights(codes: NDArray[np.uint8], unit: int) -> NDArray[np.float32]:
     """Return the weights of ``codes``, or their inverses if ``unit`` is negative."""
+    return _weights_by_code(unit).take(codes)
+
+
+@functools.cache
+def _weights_by_code(unit: int) -> NDArray[np.float32]:
     weights: NDArray[np.float32] = power((np.arange(16) - NEUTRAL) * unit).astype(np.float32)
-    return weights[codes]
+    return weights
 
 
 def _codes(levels: NDArray[np.int64], unit: int) -> NDArray[np.uint8]:

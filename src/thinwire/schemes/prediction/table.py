@@ -18,6 +18,10 @@ from thinwire.schemes.prediction.ops import ops
 #: The largest value of the first step has up to 2^13 units.
 _UNITS = 13
 _MIN_UNITS, _MAX_UNITS = 1 << 9, 1 << 15  # of a step's largest value, else the unit is changed
+#: A table starts again if a step's largest value is this many octaves above what the unit is for,
+#: or if a mean is this many times that value. The old means would take thousands of steps to fade.
+_JUMP_OCTAVES = 8
+_STALE = 16
 #: The most vectors to sum at once, so that sums stay within 32 bits.
 _AT_ONCE = 1 << 13
 #: The largest value of a saved table: sums over several tables must stay within float32.
@@ -78,7 +82,11 @@ class Table:
         units = peak * 2.0**-self._unit
         if not _MIN_UNITS <= units <= _MAX_UNITS and peak > 0:
             shift = unit - self._unit
-            self.sums = self.sums >> shift if shift > 0 else _widen(self.sums, -shift)
+            if shift >= _JUMP_OCTAVES or float(self.values.abs().max()) > _STALE * peak:
+                self.sums = torch.zeros_like(self.sums)
+                self.counts = torch.zeros_like(self.counts)
+            else:
+                self.sums = self.sums >> shift if shift > 0 else _widen(self.sums, -shift)
             self._unit = unit
             self._refresh()
         return self._unit

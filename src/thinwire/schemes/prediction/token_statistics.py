@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
 from concurrent import futures
 
@@ -57,15 +58,21 @@ class TokenStatistics:
     """
 
     def __init__(self, width: int) -> None:
-        self.mean = Table(1, width)
-        self.table = _GrowingTable(width)
         self.channels: NDArray[np.uint8] = np.full(width, NEUTRAL, np.uint8)
         self.sensitivity = Sensitivity(SLOTS, width)
         self._slots: dict[int, int] = {}
+        self.forget_means()
+
+    def forget_means(self) -> None:
+        """Set the means to zero. The tokens keep their slots, on which their weights depend."""
+        self.mean = Table(1, len(self.channels))
+        self.table = _GrowingTable(len(self.channels))
+        self.table.grow(len(self._slots) + 1)
 
     def get_slots(self, ids: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return the slot of each token id."""
-        return np.array([self._slots.get(token, 0) for token in ids.tolist()], np.int64)
+        slots = map(self._slots.get, ids.tolist(), itertools.repeat(0))
+        return np.fromiter(slots, np.int64, len(ids))
 
     def learn(self, ids: NDArray[np.int64], values: Tensor) -> None:
         """Learn from the decoded ``values`` [tokens, width], which are overwritten."""
@@ -78,8 +85,8 @@ class TokenStatistics:
         self.mean.learn(torch.zeros(len(ids), dtype=torch.int64), values, largest)
 
         for token in ids.tolist():
-            if len(self._slots) < SLOTS - 1:
-                self._slots.setdefault(token, len(self._slots) + 1)
+            if token not in self._slots and len(self._slots) < SLOTS - 1:
+                self._slots[token] = len(self._slots) + 1
         self.table.grow(len(self._slots) + 1)
         slots = torch.from_numpy(self.get_slots(ids))
         self.table.learn(slots, values.sub_(self.mean.values), largest)
@@ -174,6 +181,11 @@ class WeightedExpectations(Expectations):
         for tensor in self.tokens.shared_state().values() if self.tokens else ():
             hasher.update(tensor.numpy().tobytes())
         return hasher.intdigest()
+
+    def forget_means(self, change: bool) -> None:
+        super().forget_means(change)
+        if self.tokens is not None and not change:
+            self.tokens.forget_means()
 
     def forget(self) -> None:
         super().forget()
