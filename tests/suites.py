@@ -203,6 +203,16 @@ SUITES = {
         "seeded stories of fine-tuning, in which each record is accounted for",
         f"{BOTH_CORES} tests/stories/suite.py",
     ),
+    "pipelines": Suite(
+        "seeded pipelines with compressed links, beside plain torch",
+        "tests/distributed/drawn/suite.py",
+    ),
+    "real-gradients": Suite(
+        "the gradients of SmolLM2-135M under compress_pipeline and tw.Pipeline; it downloads that",
+        "tests/distributed/real_gradients.py",
+        turns=(5,),
+        is_light=True,
+    ),
     "chaos": Suite(
         "runs that are killed, stopped and cut off",
         "tests/app/launch/faults.py",

@@ -1,0 +1,1 @@
+"""Pipelines that are drawn from a seed, and compared with plain torch."""
