@@ -45,7 +45,9 @@ def compress_deepspeed(engine, **options) -> tw.Links:
     links = tw.Links(engine.grid.get_pipe_parallel_group(), **options)
 
     def send(tensor, stage):
-        links.send(tensor, engine.grid.stage_to_global(stage))
+        # DeepSpeed copies what it receives, so the links would have to search for its gradient.
+        kind = "gradient" if stage < engine.stage_id else None
+        links.send(tensor, engine.grid.stage_to_global(stage), kind=kind)
 
     def recv(tensor, stage):
         links.recv(tensor, engine.grid.stage_to_global(stage))

@@ -307,7 +307,7 @@ def changed(diff: str) -> str:
 
 @pytest.mark.long
 def test_short_pieces_run_where_they_belong(pool: Pool, tmp_path: Path) -> None:
-    one_line, checkpoint, _, loop = map(changed, blocks("library/pipelines.md", "diff"))
+    one_line, checkpoint, _, _, loop, _ = map(changed, blocks("library/pipelines.md", "diff"))
     pool.run(run, one_line + checkpoint + loop, f"{STAGED}folder = {str(tmp_path)!r}")
     pool.run(run, blocks("data-parallelism.md")[0], REPLICATED)
     pool.run(run, "\n".join(blocks("other-methods.md")))

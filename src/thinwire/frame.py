@@ -98,7 +98,7 @@ class Kind(enum.IntEnum):
     DENSE = 11  # an uncompressed value, before compression begins; it is cached exactly
     RESIDUAL = 12  # the error of earlier values, to be added to the VALUE of the same rows
     MAP = 13  # no rows: the linear map for predictions, used once the step is committed
-    APART = 14  # no rows: positions of the other sections' rows, uncompressed
+    APART = 14  # no rows: outliers of the other sections' rows, or which of these are not predicted
 
 
 _DIRECTIONS = frozenset(int(direction) for direction in Direction)

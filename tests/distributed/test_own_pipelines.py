@@ -278,10 +278,28 @@ def test_a_failure_ends_all_ranks_with_its_reason(pool, how, words):
         assert seconds < 20
 
 
+def fail_in_a_second_schedule(rank, world):
+    def compute_loss(logits, target):
+        raise KeyError("no such metric")
+
+    training = Training(Script(), {})
+    second = pipelining.ScheduleGPipe(training.stages[0], own.MICROBATCHES, compute_loss)
+    assert tw.compress_pipeline(second) is training.links
+    training.train_epoch(0)
+    with pytest.raises((KeyError, RuntimeError), match="no such metric"):
+        training.call(second.step, own.list_batches(0)[0])
+    dist.barrier()
+
+
+@pytest.mark.long
+def test_a_second_schedule_shares_the_links_and_tells_of_its_failure(pool):
+    pool.run(fail_in_a_second_schedule)
+
+
 def compress_wrongly(rank, world):
     training = Training(Script(), {})
     with pytest.raises(ValueError, match=f"stage {rank} is compressed already"):
-        tw.compress_pipeline(own.build_schedule(Script("GPipe"), training.stages))
+        tw.compress_pipeline(own.build_schedule(Script("GPipe"), training.stages), "int8")
     with pytest.raises(
         ValueError, match=r"not PipelineStage; for a loop of your own, use tw\.Links"
     ):

@@ -152,6 +152,43 @@ def test_the_last_stage_returns_its_logits_exactly(is_training):
             assert carry(links, 1, 0, logits.detach())[0] == "exact"
 
 
+@pytest.mark.parametrize("how", ["autograd.grad", "dropped", "cloned input", "converted"])
+def test_only_the_gradient_is_compressed_among_what_goes_back_in_its_size(how):
+    links = connect()
+    links[0].see(TOKENS)
+    _, x = carry(links, 0, 1, compute())
+    assert carry(links, 1, 0, torch.randn(SHAPE))[0] == "exact"
+    x = (x.clone() if how == "cloned input" else x).requires_grad_()
+    if how == "autograd.grad":
+        (gradient,) = torch.autograd.grad(x.sin().sum(), x)
+    else:
+        x.sin().sum().backward()
+        gradient = x.grad.bfloat16() if how == "converted" else x.grad
+    if how == "dropped":
+        del x
+    assert carry(links, 1, 0, torch.randn(SHAPE))[0] == "exact"
+    assert carry(links, 1, 0, gradient)[0] == "backward"
+
+
+def test_gradients_that_are_computed_by_hand_are_compressed_from_the_second_on():
+    links = connect()
+    kinds = []
+    for _ in range(3):
+        links[0].see(TOKENS)
+        _, x = carry(links, 0, 1, compute())
+        kinds.append(carry(links, 1, 0, 2 * x)[0])
+    assert kinds == ["exact", "backward", "backward"]
+    assert carry(links, 1, 0, 2 * x)[0] == "exact"
+
+
+def test_targets_with_the_extremes_of_the_activation_are_no_copy_of_it():
+    links = connect()
+    links[0].see(TOKENS)
+    hidden = compute().clamp(0, 0.5)
+    assert carry(links, 0, 1, torch.randn(SHAPE).clamp(0, 0.5))[0] == "exact"
+    assert carry(links, 0, 1, hidden.detach().clone())[0] == "forward"
+
+
 @pytest.mark.parametrize("how", ["grad", "flattened", "copied"])
 @pytest.mark.parametrize("order", [[0, 1], [1, 0]])
 def test_a_gradient_meets_the_sinks_of_its_own_activation(how, order):

@@ -206,7 +206,8 @@ def _could_be_activation(other: Boundary, first: Boundary) -> bool:
     # A mask has the positions twice. The activation has them too, but not as its last dimension.
     is_mask = len(first.shape) > 2 and other.shape[-2:] == (first.shape[1],) * 2
     is_as_large = math.prod(other.shape) >= math.prod(first.shape)
-    return other.requires_grad or (other.dtype.is_floating_point and is_as_large and not is_mask)
+    is_alike = is_as_large or len(other.shape) >= len(first.shape)
+    return other.requires_grad or (other.dtype.is_floating_point and is_alike and not is_mask)
 
 
 def _find_rows(boundary: Boundary, max_rows: int, max_len: int | None) -> Boundary | None:

@@ -16,6 +16,8 @@ _MIN_VALUES = 64
 #: A mask has two values, and a sum of masks a few more.
 _MAX_MASK_VALUES = 4
 _SAMPLED = 512
+#: Far larger floats are all whole numbers.
+_MAX_POSITION = 2.0**21
 #: The mildest value that models mask with is -10,000, to which a bias may be added.
 _MASKED = -9000.0
 #: The outliers of activations reach a million, and take a smaller share of the values than this.
@@ -41,7 +43,9 @@ def is_mask(x: Tensor) -> bool:
     stride = len(values) // _SAMPLED | 1  # An even one would often stay in a single channel.
     sample = to_host(torch.cat([values[:_SAMPLED], values[::stride]]))
     are_whole = x.dtype in _DTYPES and torch.equal(sample, sample.round())
-    return are_whole or len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x)
+    if are_whole and float(sample.abs().max()) < _MAX_POSITION:
+        return True
+    return len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x)
 
 
 def has_masked_values(x: Tensor) -> bool:

@@ -91,34 +91,32 @@ def start_on_host(schedule: Any) -> None:
                 setattr(owner, name, functools.partial(call_on_host, getattr(owner, name)))
 
 
-def announce_messages(
-    schedule: Any, meet_all: Callable[[], None], meet: Callable[[int], None]
-) -> None:
-    """Make a schedule call these functions just before each message that it exchanges by itself.
-
-    That is ``meet_all`` before the ranks prepare a step together, and ``meet`` with the other's
-    rank in the group before two stages exchange their shapes.
-    """
+def announce_start(schedule: Any, meet_all: Callable[[], None]) -> None:
+    """Make a schedule call ``meet_all`` just before its ranks prepare a step together."""
 
     def start(method: Any, *args: Any, **kwargs: Any) -> Any:
         meet_all()
         return method(*args, **kwargs)
 
-    def send_shapes(of: Any, method: Any, meta: Any, dst_stage: int) -> Any:
-        meet(of.stage_index_to_group_rank[dst_stage])
-        return method(meta, dst_stage)
-
-    def receive_shapes(of: Any, method: Any, src_stage: int) -> Any:
-        meet(of.stage_index_to_group_rank[src_stage])
-        return method(src_stage)
-
     for name in _STARTS:
         if hasattr(schedule, name):
             setattr(schedule, name, functools.partial(start, getattr(schedule, name)))
-    for one in list_stages(schedule):
-        for name, wrapper in (("_send_meta", send_shapes), ("_recv_meta", receive_shapes)):
-            if hasattr(one, name):
-                setattr(one, name, functools.partial(wrapper, one, getattr(one, name)))
+
+
+def announce_shapes(of: Any, meet: Callable[[int], None]) -> None:
+    """Make a stage call ``meet`` with a rank of its group just before they exchange shapes."""
+
+    def send_shapes(method: Any, meta: Any, dst_stage: int) -> Any:
+        meet(of.stage_index_to_group_rank[dst_stage])
+        return method(meta, dst_stage)
+
+    def receive_shapes(method: Any, src_stage: int) -> Any:
+        meet(of.stage_index_to_group_rank[src_stage])
+        return method(src_stage)
+
+    for name, wrapper in (("_send_meta", send_shapes), ("_recv_meta", receive_shapes)):
+        if hasattr(of, name):
+            setattr(of, name, functools.partial(wrapper, getattr(of, name)))
 
 
 def skip_recv_buffers(of: Any) -> None:

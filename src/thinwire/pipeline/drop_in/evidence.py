@@ -6,18 +6,30 @@ operations of one forward pass.
 
 from __future__ import annotations
 
+import enum
 import gc
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from thinwire.data_parallel.synchronize import local
 from thinwire.pipeline.drop_in.samples import Samples, looks_like_mask
 from thinwire.pipeline.drop_in.stream import Arrival
-from thinwire.pipeline.tensors import is_compressible, to_host
+from thinwire.pipeline.tensors import is_compressible, is_mask
 from thinwire.utils._torch_internals import TorchDispatchMode, list_tensors
+
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class Weights(enum.IntEnum):
+    """The weights that have gone into a tensor's values."""
+
+    NONE = 0
+    FROZEN = 1
+    TRAINED = 2
 
 
 class Origins:
@@ -65,27 +77,38 @@ class Origins:
         return False
 
 
+def compute_checksum(x: Tensor) -> Tensor:
+    """Return a sum over the bits of a float tensor, which is the same for any order of values."""
+    # Adding zero removes the sign of a zero, as accumulating a gradient does.
+    return (local(x.detach()) + 0).view(_INTEGERS[x.itemsize]).sum(dtype=torch.int64)
+
+
+def iter_live_tensors(like: Tensor) -> Iterator[Tensor]:
+    """Yield the process's float tensors of this size. That takes tens of milliseconds."""
+    for x in gc.get_referrers(Tensor):
+        if type(x) is not Tensor or x.layout != torch.strided or x.is_meta or x.is_nested:
+            continue
+        # FSDP frees the storage of weights while views of them exist.
+        if x.numel() == like.numel() and is_compressible(x) and x.untyped_storage().nbytes():
+            yield x
+
+
 def find_original(x: Tensor) -> Tensor | None:
     """Return the result of a forward pass from which ``x`` was detached or copied, if any.
 
     A detached tensor has no way back to its original, but the caller must keep that for the
-    backward pass. Searching all tensors takes tens of milliseconds, so remember the answer.
+    backward pass.
     """
-    extremes = _find_extremes(x)
-    for other in gc.get_referrers(Tensor):
-        if type(other) is not Tensor or other.grad_fn is None or other.layout != x.layout:
-            continue
-        is_alike = other.is_floating_point() and other.numel() == x.numel()
-        # FSDP frees the storage of weights while views of them exist.
-        has_values = not other.is_meta and other.untyped_storage().nbytes() > 0
-        # The extremes are the same in any order of the values.
-        if is_alike and has_values and torch.equal(_find_extremes(other).to(x.dtype), extremes):
+    results = [other for other in iter_live_tensors(x) if other.grad_fn is not None]
+    for other in results:
+        is_shared = other.untyped_storage() is x.untyped_storage()
+        if is_shared and other.storage_offset() == x.storage_offset():
+            return other
+    checksum = int(compute_checksum(x))
+    for other in results:
+        if int(compute_checksum(other.detach().to(x.dtype))) == checksum:
             return other
     return None
-
-
-def _find_extremes(x: Tensor) -> Tensor:
-    return to_host(torch.stack(x.detach().aminmax()))
 
 
 class DataFlow(TorchDispatchMode):
@@ -103,22 +126,40 @@ class DataFlow(TorchDispatchMode):
         """Let compiled code run as always. Its results may then be missed, and travel exactly."""
         return True
 
-    def add(self, tensors: Iterable[Tensor]) -> None:
+    def add(self, tensors: Iterable[Tensor], weights: Weights = Weights.TRAINED) -> None:
         """Count these tensors as activations."""
         for x in tensors:
-            self._reached[x] = True
+            self._reached[x] = weights
 
-    def reaches(self, x: Tensor) -> bool:
-        """Return whether weights have gone into the values of ``x``."""
-        return isinstance(x, nn.Parameter) or x in self._reached
+    def get_weights(self, x: Tensor) -> Weights:
+        """Return which weights have gone into the values of ``x``."""
+        if isinstance(x, nn.Parameter):
+            return Weights.TRAINED if x.requires_grad else Weights.FROZEN
+        weights: Weights = self._reached.get(x, Weights.NONE)  # type: ignore[no-untyped-call]
+        return weights
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
+        # Some operations take no more than the shape or the dtype of an argument.
         name = func.__name__.partition(".")[0]
-        takes_only_shape = name.startswith("new_") or name.endswith("_like")
-        if not takes_only_shape and any(map(self.reaches, list_tensors((args, kwargs)))):
-            self.add(x for x in list_tensors(result) if x.is_floating_point())
+        sources = list_tensors((args, kwargs))
+        if name.startswith("new_") or name.endswith("_like"):
+            sources = []
+        elif name == "to" or name.endswith("_as"):
+            sources = sources[:1]
+        weights = max(map(self.get_weights, sources), default=Weights.NONE)
+        if weights != Weights.NONE:
+            self.add((x for x in list_tensors(result) if x.is_floating_point()), weights)
         return result
+
+    def find_indices(self, outputs: Sequence[Tensor], candidates: set[int]) -> set[int]:
+        """Return those of the ``candidates`` among the outputs that are activations."""
+        weights = {index: self.get_weights(outputs[index]) for index in candidates}
+        trained = {index for index in candidates if weights[index] == Weights.TRAINED}
+        # A fixed table may be stored as a frozen parameter too, so only the largest one counts.
+        sizes = {i: outputs[i].numel() for i in candidates if weights[i] == Weights.FROZEN}
+        largest = {index for index, size in sizes.items() if size == max(sizes.values())}
+        return trained or (largest if len(largest) == 1 else set())
 
 
 class ActivationFinder:
@@ -147,17 +188,20 @@ class ActivationFinder:
         learned = {index for index in candidates if self._origins.is_learned(outputs[index])}
         found = _drop_masks(learned, outputs, samples)
         if not found and flow is not None:
-            reached = {index for index in candidates if flow.reaches(outputs[index])}
-            reached = _drop_masks(reached, outputs, samples)
-            # A smaller one may come from a fixed table that is stored as a parameter.
-            largest = max((outputs[index].numel() for index in reached), default=0)
-            found = {index for index in reached if outputs[index].numel() == largest}
+            unmasked = {index for index in candidates if not is_mask(outputs[index])}
+            found = _drop_masks(flow.find_indices(outputs, unmasked), outputs, samples)
         if found or flow is not None:
-            self._known[len(outputs)] = found | known
+            self._known[len(outputs)] = found or known
         self._is_in_doubt = len(outputs) not in self._known
         return found or _drop_masks(known & candidates, outputs, samples)
 
 
 def _drop_masks(indices: set[int], outputs: Sequence[Tensor], samples: Samples | None) -> set[int]:
-    is_second = len(indices) > 1
-    return {index for index in indices if not looks_like_mask(outputs[index], samples, is_second)}
+    """Return those of the ``indices`` whose outputs don't look like masks."""
+    sizes = {index: outputs[index].numel() for index in indices if not is_mask(outputs[index])}
+    kept = set()
+    for index, size in sizes.items():
+        is_second = sum(other >= size for other in sizes.values()) > 1
+        if not looks_like_mask(outputs[index], samples, is_second):
+            kept.add(index)
+    return kept

@@ -45,6 +45,8 @@ class Receive:
     into: Tensor
     peer: int
     lane: Lane
+    #: Whether it comes from a hand-written loop, whose later sends have to be recognized.
+    is_callers: bool = False
     arrival: Arrival | None = None
 
 
@@ -82,9 +84,10 @@ class Links(LinkCoder):
 
     * An activation requires a gradient, or is a detached copy of a tensor that does. Under
       ``torch.no_grad()``, it has the place after ``see`` that an activation had in training, and
-      changes no cache. A stage's only float tensor is one from the second micro-batch on.
-    * A gradient is the ``grad`` of a received activation. It may also be a copy, if it has the
-      size of an activation that has come from its receiver and was not answered yet.
+      changes no cache. A frozen stage's only float tensor is one from the second micro-batch on.
+    * A gradient is what autograd has computed for a received activation, or a copy of that. On a
+      stage without autograd, it is a tensor that goes back in an activation's size, from the second
+      one on.
     * All other tensors arrive unchanged. So do attention masks, whole numbers, tensors of fewer
       than 64 values, and those with an infinity or a NaN, whatever their kind.
 
@@ -216,7 +219,8 @@ class Links(LinkCoder):
                 to another must name the same group, or none.
             tag: It must be 0.
             kind: ``"activation"``, ``"gradient"``, or ``"exact"`` for a tensor that must arrive
-                unchanged. By default, the links find out.
+                unchanged. By default, the links find out, which takes tens of milliseconds for
+                a detached activation.
 
         Returns:
             An object whose ``wait()`` blocks until this message has left the process. It then
@@ -247,9 +251,10 @@ class Links(LinkCoder):
         with self.broadcast_errors():
             self._check_matching("from", src, group, tag)
         receive = self.start_receive(tensor, src, Lane.MAIN)
+        receive.is_callers = True
 
         def finish() -> None:
-            self._labeller.note_arrival(tensor, receive.peer, self.finish_receive(receive))
+            self._labeller.follow_arrival(receive.peer, self.finish_receive(receive))
 
         return _Work(finish)
 
@@ -360,6 +365,9 @@ class Links(LinkCoder):
                     first.arrival = self.decode(place, sections, first.peer, first.into)
                 except ValueError as error:
                     raise TransportError(str(error)) from error
+                if first.is_callers:  # The caller need not wait for it, as a later one is complete.
+                    self._labeller.gradients.add(first.into, first.peer, first.arrival)
+                    self._labeller.follow_arrival(first.peer, first.arrival)
         return receive.arrival
 
     @internal

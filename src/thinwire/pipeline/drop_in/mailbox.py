@@ -14,6 +14,7 @@ import dataclasses
 import enum
 import os
 import queue
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -34,8 +35,6 @@ _ABORT_BYTES = 4096
 _UNASKED_BYTES = 1 << 26
 #: While a receive waits, all that is ahead of its frame has to be accepted, up to this limit.
 _MAX_HELD_BYTES = 1 << 34
-#: When the links end, a message is given up if none of it has left for so many seconds.
-_LINGER_S = 10.0
 _JOIN_S = 1.0
 
 
@@ -66,6 +65,7 @@ class _Peer:
         sent: The number of those that have left this process.
         asked: For each lane, the number of frames that are expected and have not been taken.
         held_bytes: The bytes that have arrived, and have not been taken.
+        loss: Why the connection has ended, as it also does when the peer has finished.
     """
 
     address: int
@@ -82,6 +82,7 @@ class _Peer:
     held_bytes: int = 0
     receive_error: Exception | None = None
     is_watched: bool = True
+    loss: Exception | None = None
 
     @property
     def may_send(self) -> bool:
@@ -121,7 +122,14 @@ class Mailbox:
         """Wait until a frame will arrive even if this process ends. By default, all frames."""
         peer = self._peers[address]
         last = peer.queued if number is None else number
-        self._wait(lambda: peer.sent >= last, lambda: peer.send_error, "it was not taken")
+
+        def is_sent() -> bool:
+            if peer.loss is not None:  # The peer may have ended at once after this very frame.
+                self._changed.wait_for(lambda: peer.sent >= last, _JOIN_S)
+            return peer.sent >= last
+
+        # gloo may never end a send whose connection is lost just as it begins.
+        self._wait(is_sent, lambda: peer.send_error or peer.loss, "it was not taken")
 
     def list_peers(self) -> list[int]:
         """Return the addresses with which there has been traffic."""
@@ -178,9 +186,11 @@ class Mailbox:
                     thread.join(_JOIN_S)
 
     def _linger(self, peer: _Peer) -> None:
-        while peer.sent < peer.queued and not (self._has_ended or peer.send_error):
-            if not self._changed.wait(_LINGER_S):
-                return
+        is_failing = sys.exception() is not None or hasattr(sys, "last_value")
+        self._changed.wait_for(
+            lambda: peer.sent >= peer.queued or self._has_ended or peer.send_error or peer.loss,
+            _JOIN_S if is_failing else self._timeout,  # The others should hear of a failure soon.
+        )
 
     def _wait(
         self, is_done: Callable[[], bool], get_error: Callable[[], Exception | None], silence: str
@@ -224,8 +234,8 @@ class Mailbox:
         except PeerAborted as error:
             self._abort = self._abort or error
             self.abort(error.kind, str(error))
-        except (TransportError, ValueError):  # A rank that has finished closes its connection too.
-            pass
+        except (TransportError, ValueError) as error:
+            peer.loss = error
         finally:
             with self._changed:
                 peer.is_watched = False

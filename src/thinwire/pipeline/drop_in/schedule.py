@@ -56,6 +56,7 @@ def compress_pipeline(
     that are computed from weights are compressed, and others such as masks arrive unchanged.
 
     This function is collective: all ranks of the pipeline must call it, with the same arguments.
+    For a second schedule over the same stages, call it again. It then returns the same links.
 
     Args:
         schedule: Any of PyTorch's pipeline schedules, over manual or traced stages.
@@ -74,8 +75,8 @@ def compress_pipeline(
         ``load_state_dict`` for checkpoints.
 
     Raises:
-        ValueError: If ``schedule`` is no schedule or is compressed already, or if the ranks have
-            different arguments or schedules.
+        ValueError: If ``schedule`` is no schedule, if its stages are compressed already with other
+            arguments, or if the ranks have different arguments or schedules.
         SpecError: If a scheme is invalid, or needs ``Pipeline``. The message names it.
         LinkError: If a rank does not connect. A step raises it if a rank is lost or has failed, or
             if a message is damaged.
@@ -90,6 +91,16 @@ def compress_pipeline(
     engine.check_hooks()
     stages = torch_internals.list_stages(schedule)
     _check_stages(schedule, stages)
+    arguments = forward, backward, ram, seed, deadline, transport
+    hooked = [_find_hooks(stage) for stage in stages]
+    if all(hooks is not None and hooks.arguments == arguments for hooks in hooked):
+        assert hooked[0] is not None
+        return _guard_schedule(schedule, hooked[0].links)
+    if any(hooked):
+        raise ValueError(
+            f"stage {stages[0].stage_index} is compressed already; another schedule over it needs "
+            "the same stages and the same arguments"
+        )
     links = Links(
         stages[0].group,
         forward,
@@ -104,15 +115,21 @@ def compress_pipeline(
             "num_stages": stages[0].num_stages,
         },
     )
-    if _needs_host(stages[0]):
-        torch_internals.start_on_host(schedule)
-    # torch waits for its own messages where no failure reaches it, so it must not wait long.
-    torch_internals.announce_messages(schedule, links.meet_all, links.meet)
     samples: dict[int, Samples | None] = {}
     for stage in stages:
-        hooks = _StageHooks(stage, links, samples)
+        hooks = _StageHooks(stage, links, samples, arguments)
         for name in _HOOKS:
             setattr(stage, name, functools.partial(getattr(hooks, name), getattr(stage, name)))
+        # torch waits for its own messages where no failure reaches it, so it must not wait long.
+        torch_internals.announce_shapes(stage, links.meet)
+    return _guard_schedule(schedule, links)
+
+
+def _guard_schedule(schedule: Any, links: Links) -> Links:
+    """Make a schedule's steps tell all ranks of a failure, and end with their messages sent."""
+    if _needs_host(torch_internals.list_stages(schedule)[0]):
+        torch_internals.start_on_host(schedule)
+    torch_internals.announce_start(schedule, links.meet_all)
     step = schedule.step
 
     @functools.wraps(step)
@@ -137,12 +154,12 @@ def _check_stages(schedule: Any, stages: list[Any]) -> None:
             "a tw.PipelineStage runs in a tw.Pipeline; give compress_pipeline a schedule over "
             "torch's own PipelineStage"
         )
-    for stage in stages:
-        hook = getattr(stage.get_fwd_send_ops, "func", None)
-        if isinstance(getattr(hook, "__self__", None), _StageHooks):
-            raise ValueError(
-                f"stage {stage.stage_index} is compressed already, for all schedules that run it"
-            )
+
+
+def _find_hooks(stage: Any) -> _StageHooks | None:
+    """Return the hooks of a stage that is compressed already."""
+    hooks = getattr(getattr(stage.get_fwd_send_ops, "func", None), "__self__", None)
+    return hooks if isinstance(hooks, _StageHooks) else None
 
 
 def _needs_host(stage: Any) -> bool:
@@ -156,12 +173,16 @@ class _StageHooks:
     """Replaces the methods of a stage that have these names. Each is given the original first.
 
     ``samples`` has the samples of each micro-batch. The stages of a rank share it, since
-    neighbours on one rank hand over their tensors directly.
+    neighbours on one rank hand over their tensors directly. ``arguments`` are those of
+    ``compress_pipeline``.
     """
 
-    def __init__(self, stage: Any, links: Links, samples: dict[int, Samples | None]) -> None:
+    def __init__(
+        self, stage: Any, links: Links, samples: dict[int, Samples | None], arguments: object
+    ) -> None:
         self._stage = stage
-        self._links = links
+        self.arguments = arguments
+        self.links = links
         self._samples = samples
         self._finder = ActivationFinder(links.origins)
         # These are by micro-batch.
@@ -172,7 +193,7 @@ class _StageHooks:
 
     def get_fwd_recv_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:
         for op in original(fwd_chunk_id):
-            receive = self._links.start_receive(op.tensor, op.peer, Lane.MAIN)
+            receive = self.links.start_receive(op.tensor, op.peer, Lane.MAIN)
             self._inputs[fwd_chunk_id].append(receive)
         return []
 
@@ -186,7 +207,7 @@ class _StageHooks:
         **options: Any,
     ) -> Any:
         receives = self._inputs.pop(fwd_chunk_id, [])
-        self._arrivals[fwd_chunk_id] = [self._links.finish_receive(one) for one in receives]
+        self._arrivals[fwd_chunk_id] = [self.links.finish_receive(one) for one in receives]
         for arrival in self._arrivals[fwd_chunk_id]:
             if arrival.samples is not None:
                 self._samples[fwd_chunk_id] = arrival.samples
@@ -194,14 +215,14 @@ class _StageHooks:
             # Keyword arguments often change between the visits of a sample, such as its weight.
             inputs = list_tensors(args) or kwargs
             with compute_on_host():
-                self._samples[fwd_chunk_id] = identify_samples(inputs, self._links.forward_scheme)
+                self._samples[fwd_chunk_id] = identify_samples(inputs, self.links.forward_scheme)
         flow = None
         if self._needs_trial():
             flow = DataFlow(
-                one.into for one in receives if not self._links.origins.is_exact(one.into)
+                one.into for one in receives if not self.links.origins.is_exact(one.into)
             )
         # Another schedule may run this stage too.
-        with self._links.broadcast_errors(), flow or contextlib.nullcontext():
+        with self.links.broadcast_errors(), flow or contextlib.nullcontext():
             output = original(fwd_chunk_id, args, kwargs, *rest, **options)
         if not self._stage.is_last:
             outputs = [output] if isinstance(output, Tensor) else output
@@ -213,7 +234,7 @@ class _StageHooks:
         """Return whether only a trial can tell the activations among the stage's outputs."""
         stage = self._stage
         # A trial may take other kernels, and raw links promise torch's bits.
-        if self._links.forward_scheme == Value(RAW):
+        if self.links.forward_scheme == Value(RAW):
             return False
         if len(set(torch_internals.list_sent_outputs(stage))) < 2:
             return False
@@ -231,12 +252,12 @@ class _StageHooks:
             # Later edges need the samples, even if this one has nothing to compress.
             has_samples = index in activations or not activations
             samples = self._samples.get(fwd_chunk_id) if has_samples else None
-            self._links.start_send(op.tensor, op.peer, Label(stream, samples, stage.has_backward))
+            self.links.start_send(op.tensor, op.peer, Label(stream, samples, stage.has_backward))
         return []
 
     def get_bwd_recv_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
         for op in original(bwd_chunk_id):
-            receive = self._links.start_receive(op.tensor, op.peer, Lane.RETURNING)
+            receive = self.links.start_receive(op.tensor, op.peer, Lane.RETURNING)
             self._gradients[bwd_chunk_id].append(receive)
         return []
 
@@ -244,8 +265,8 @@ class _StageHooks:
         self, original: Callable[..., Any], bwd_chunk_id: int, *args: Any, **kwargs: Any
     ) -> Any:
         for receive in self._gradients.pop(bwd_chunk_id, ()):
-            self._links.finish_receive(receive)
-        with self._links.broadcast_errors():
+            self.links.finish_receive(receive)
+        with self.links.broadcast_errors():
             return original(bwd_chunk_id, *args, **kwargs)
 
     def get_bwd_send_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
@@ -257,5 +278,5 @@ class _StageHooks:
         answered = torch_internals.list_answered_inputs(self._stage)
         for number, (index, op) in enumerate(zip(answered, ops, strict=True)):
             label = arrivals[index].label_gradient(number)._replace(flags=Flag.RETURNING)
-            self._links.start_send(op.tensor, op.peer, label)
+            self.links.start_send(op.tensor, op.peer, label)
         return []

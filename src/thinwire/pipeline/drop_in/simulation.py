@@ -175,6 +175,9 @@ class SimulatedLinks(LinkCoder):
         tensors = [leaves[place] for place in places]
         trained = [number for number, x in enumerate(tensors) if x.requires_grad]
         compressed = self._finders[index].find_indices(tensors, self._samples, self._flow)
+        for number in set(range(len(tensors))) - compressed.union(trained):
+            if tensors[number].layout == torch.strided:  # It stays as it is, but takes bytes.
+                self.encode(tensors[number], 0, Label(is_training=torch.is_grad_enabled()))
         for number in sorted(compressed.union(trained)):
             activations = UNCOMPRESSED
             if number in compressed:
