@@ -120,12 +120,13 @@ def test_an_evaluation_changes_no_cache_even_if_its_tensor_requires_a_gradient()
     assert links[0].report()["cache_bytes"] == 0
 
 
-def test_what_is_computed_from_exact_tensors_stays_exact_though_it_requires_a_gradient():
+@pytest.mark.parametrize("take", [torch.Tensor.detach, torch.Tensor.clone])
+def test_what_is_computed_from_exact_tensors_stays_exact_though_it_requires_a_gradient(take):
     links = connect(3)
     links[0].see(TOKENS)
     _, hidden = carry(links, 0, 1, compute())
     _, positions = carry(links, 0, 1, TOKENS.float())
-    assert carry(links, 1, 2, (positions.requires_grad_() + 0.5).cos())[0] == "exact"
+    assert carry(links, 1, 2, (take(positions).requires_grad_() + 0.5).cos())[0] == "exact"
     assert carry(links, 1, 2, hidden.requires_grad_().cos())[0] == "forward"
 
 

@@ -44,7 +44,7 @@ class _Hook:
         # The caller sets ``requires_grad`` later, if at all. The hook then remains.
         requires_grad = into.requires_grad
         into.requires_grad_()
-        into.register_hook(unserializable_hook(lambda gradient: self._note(gradient)))  # type: ignore[no-untyped-call]  # noqa: PLW0108
+        into.register_hook(unserializable_hook(lambda gradient: self._note(gradient)))  # noqa: PLW0108
         into.requires_grad_(requires_grad)
 
     def _note(self, gradient: Tensor | None) -> None:
@@ -102,10 +102,11 @@ class AwaitedGradients:
         self._has_seen_autograd |= len(unreached) < len(activations)
         if not (unreached and is_compressible(x)):
             return None
-        if peer in self._first_unexplained and not self._has_seen_autograd:
+        first = self._first_unexplained.get(peer, unreached[-1])
+        if first is not unreached[-1] and not self._has_seen_autograd:
             # This stage answers again without autograd, so it computes its gradients by hand.
-            if self._first_unexplained[peer] in unreached[:-1]:
-                self._remove(self._first_unexplained[peer], peer)
+            if first in unreached:
+                self._remove(first, peer)
             return self.claim_oldest(x, peer)
         if _is_any_gradient(x):  # The caller has copied the received tensor.
             self._has_seen_autograd = True

@@ -6,6 +6,7 @@ operations of one forward pass.
 
 from __future__ import annotations
 
+import collections
 import enum
 import gc
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,6 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from thinwire.data_parallel.synchronize import local
 from thinwire.pipeline.drop_in.samples import Samples, looks_like_mask
 from thinwire.pipeline.drop_in.stream import Arrival
+from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
 from thinwire.pipeline.tensors import is_compressible, is_mask
 from thinwire.utils._torch_internals import TorchDispatchMode, list_tensors
 
@@ -37,10 +39,14 @@ class Origins:
 
     def __init__(self) -> None:
         self._by_storage = WeakIdKeyDictionary()
+        #: The size and the checksum of the latest float tensors that have arrived exactly.
+        self._exact: collections.deque[tuple[int, int]] = collections.deque(maxlen=MAX_UNANSWERED)
 
     def add(self, x: Tensor, peer: int, arrival: Arrival) -> None:
         """Take note that ``x`` was received from a peer."""
         self._by_storage.setdefault(x.untyped_storage(), {})[x.storage_offset()] = peer, arrival
+        if arrival.stream.is_exact and is_compressible(x):
+            self._exact.append((x.numel(), int(compute_checksum(x))))
 
     def find(self, x: object) -> tuple[int, Arrival] | None:
         """Return the peer and the arrival of a tensor, or None if it was not received."""
@@ -54,6 +60,17 @@ class Origins:
         origin = self.find(x)
         return origin is not None and origin[1].stream.is_exact
 
+    def _is_source(self, leaf: Tensor) -> bool:
+        """Return whether a leaf of autograd is more than an exact arrival, or a copy of one."""
+        if isinstance(leaf, nn.Parameter):
+            return True
+        if self.is_exact(leaf):
+            return False
+        checksums = {checksum for size, checksum in self._exact if size == leaf.numel()}
+        if not (checksums and is_compressible(leaf)):
+            return True
+        return int(compute_checksum(leaf)) not in checksums
+
     def is_learned(self, x: Tensor) -> bool:
         """Return whether ``x`` requires a gradient for more than tensors that have arrived exactly.
 
@@ -63,13 +80,13 @@ class Origins:
         if not x.requires_grad or self.is_exact(x):
             return False
         if x.grad_fn is None:
-            return True
+            return self._is_source(x)
         stack = [x.grad_fn]
         seen = set(stack)
         while stack:
             node = stack.pop()
             leaf = getattr(node, "variable", None)
-            if isinstance(leaf, Tensor) and not self.is_exact(leaf):
+            if isinstance(leaf, Tensor) and self._is_source(leaf):
                 return True
             earlier = {other for other, _ in node.next_functions if other is not None} - seen
             seen |= earlier
@@ -135,7 +152,7 @@ class DataFlow(TorchDispatchMode):
         """Return which weights have gone into the values of ``x``."""
         if isinstance(x, nn.Parameter):
             return Weights.TRAINED if x.requires_grad else Weights.FROZEN
-        weights: Weights = self._reached.get(x, Weights.NONE)  # type: ignore[no-untyped-call]
+        weights: Weights = self._reached.get(x, Weights.NONE)
         return weights
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
