@@ -125,7 +125,6 @@ def count_captured_copies(rank, size, name):
     step = CALLS[name](model, x)
     step()
     step()  # After this one, DDP has rebuilt its buckets.
-    torch.distributed.barrier()
     refusal = pytest.raises(ValueError, match=r"CUDA graph.*training\.disable_accelerator_graphs")
     with capturing(), sys.modules["fake_gpu"].counted() as counts, refusal:
         step()

@@ -1,6 +1,7 @@
 """What ``tw.Links`` takes a tensor for, and how its messages wait. All ranks are in one process."""
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -15,6 +16,12 @@ ROWS, POSITIONS, WIDTH = 2, 32, 64
 SHAPE = ROWS, POSITIONS, WIDTH
 TOKENS = torch.arange(ROWS * POSITIONS).view(ROWS, POSITIONS)
 pytestmark = pytest.mark.timeout(60)
+
+
+@pytest.fixture(autouse=True)
+def _hurry(monkeypatch):
+    monkeypatch.setattr(mailbox, "_JOIN_S", 0.01)
+    monkeypatch.setattr(mailbox, "_GRACE_S", 0.3)
 
 
 def connect(ranks=2, forward="int4", backward="int8"):
@@ -232,6 +239,19 @@ def test_messages_of_two_groups_are_refused_since_torch_would_not_keep_their_ord
         links[0].send(torch.ones(1), 1, named)
     with pytest.raises(ValueError, match="name different groups"):
         links[0].send(torch.ones(1), 1, object())
+
+
+def test_what_a_rank_has_sent_before_its_failure_still_arrives():
+    links = connect()
+    carry(links, 0, 1, TOKENS)
+    links[0].send(TOKENS, 1)
+    with pytest.raises(ValueError, match="not 7"):
+        links[0].send(TOKENS, 7)
+    time.sleep(0.05)
+    links[1].recv(received := torch.empty_like(TOKENS), 0)
+    assert torch.equal(received, TOKENS)
+    with pytest.raises(tw.LinkError, match="not 7"):
+        links[1].send(TOKENS, 0)
 
 
 def test_an_abort_reaches_a_rank_that_waits_for_a_third():

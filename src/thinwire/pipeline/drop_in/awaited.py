@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
+from thinwire.frame import Direction
 from thinwire.pipeline.drop_in.evidence import compute_checksum, iter_live_tensors
 from thinwire.pipeline.drop_in.stream import Arrival, Flag
 from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
@@ -28,6 +29,10 @@ class _Awaited:
     arrival: Arrival
     into: weakref.ref[Tensor]
     checksum: Tensor | None = None
+
+    def has_checksum(self, checksum: int) -> bool:
+        """Return whether autograd has computed a gradient with this checksum."""
+        return self.checksum is not None and int(self.checksum) == checksum
 
     def has_gradient(self, x: Tensor) -> bool:
         """Return whether ``x`` is a view of the tensor's ``grad``."""
@@ -44,10 +49,10 @@ class _Hook:
         # The caller sets ``requires_grad`` later, if at all. The hook then remains.
         requires_grad = into.requires_grad
         into.requires_grad_()
-        into.register_hook(unserializable_hook(lambda gradient: self._note(gradient)))  # noqa: PLW0108
+        into.register_hook(unserializable_hook(self))
         into.requires_grad_(requires_grad)
 
-    def _note(self, gradient: Tensor | None) -> None:
+    def __call__(self, gradient: Tensor | None) -> None:
         if self.awaited is not None and type(gradient) is Tensor and not gradient.is_sparse:
             self.awaited.checksum = compute_checksum(gradient)
 
@@ -67,8 +72,7 @@ class AwaitedGradients:
 
     def add(self, into: Tensor, peer: int, arrival: Arrival) -> None:
         """Take note of a tensor that was received."""
-        is_exact = arrival.stream.is_exact
-        if not (arrival.is_part_of_microbatch or is_exact) or not is_compressible(into):
+        if arrival.stream.direction == Direction.BACKWARD or not is_compressible(into):
             return
         if into.is_inference() or torch.is_inference_mode_enabled():
             return
@@ -76,7 +80,7 @@ class AwaitedGradients:
             self._hooks[into] = _Hook(into)
         awaited = _Awaited(arrival, weakref.ref(into))
         self._hooks[into].awaited = awaited
-        self._awaited[peer, is_exact].append(awaited)
+        self._awaited[peer, arrival.stream.is_exact].append(awaited)
 
     def claim(self, x: Tensor, peer: int) -> Arrival | None:
         """Claim the gradient that ``x`` is, also as a flattened or converted copy."""
@@ -90,7 +94,7 @@ class AwaitedGradients:
         found = next((one for one in reversed(fitting) if one.has_gradient(x)), None)
         if found is None:
             checksum = int(compute_checksum(x))
-            found = next((one for one in fitting if int(one.checksum) == checksum), None)  # type: ignore[arg-type]
+            found = next((one for one in fitting if one.has_checksum(checksum)), None)
         if found is None:  # A conversion changes the checksum.
             found = next((one for one in fitting if _is_converted(one, x)), None)
         return self._remove(found, peer)

@@ -36,6 +36,11 @@ _UNASKED_BYTES = 1 << 26
 #: While a receive waits, all that is ahead of its frame has to be accepted, up to this limit.
 _MAX_HELD_BYTES = 1 << 34
 _JOIN_S = 1.0
+#: After a connection has ended, a thread without progress for so many seconds will make no more.
+_STALL_S = 3.0
+#: After a peer's abort, what does not need that peer goes on for so many seconds. The peer may have
+#: been a step ahead, and the earlier step can still be completed.
+_GRACE_S = 3.0
 
 
 class Lane(enum.Enum):
@@ -65,7 +70,8 @@ class _Peer:
         sent: The number of those that have left this process.
         asked: For each lane, the number of frames that are expected and have not been taken.
         held_bytes: The bytes that have arrived, and have not been taken.
-        loss: Why the connection has ended, as it also does when the peer has finished.
+        loss: The peer's abort, or else why the connection has ended, as it also does when the peer
+            has finished.
     """
 
     address: int
@@ -81,7 +87,6 @@ class _Peer:
     asked: dict[Lane, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(Lane, 0))
     held_bytes: int = 0
     receive_error: Exception | None = None
-    is_watched: bool = True
     loss: Exception | None = None
 
     @property
@@ -94,7 +99,7 @@ class _Peer:
 class Mailbox:
     """The frames between this rank and all others. Peers are named by their addresses.
 
-    The methods that wait raise PeerAborted if any rank has failed, and TransportError if the peer
+    The methods that wait raise PeerAborted if a rank has failed, and TransportError if the peer
     is gone, has sent a damaged frame, or is silent for ``timeout`` seconds.
     """
 
@@ -113,6 +118,7 @@ class Mailbox:
         view = memoryview(data)
         with self._changed:
             peer = self._connect(address)
+            _raise_abort(peer.loss)
             for start in range(0, len(view) + 1, _PIECE_BYTES):
                 peer.outgoing.put(view[start : start + _PIECE_BYTES])
                 peer.queued += 1
@@ -122,14 +128,7 @@ class Mailbox:
         """Wait until a frame will arrive even if this process ends. By default, all frames."""
         peer = self._peers[address]
         last = peer.queued if number is None else number
-
-        def is_sent() -> bool:
-            if peer.loss is not None:  # The peer may have ended at once after this very frame.
-                self._changed.wait_for(lambda: peer.sent >= last, _JOIN_S)
-            return peer.sent >= last
-
-        # gloo may never end a send whose connection is lost just as it begins.
-        self._wait(is_sent, lambda: peer.send_error or peer.loss, "it was not taken")
+        self._wait(peer, lambda: peer.sent >= last, lambda: peer.send_error, "it was not taken")
 
     def list_peers(self) -> list[int]:
         """Return the addresses with which there has been traffic."""
@@ -145,7 +144,7 @@ class Mailbox:
         """Wait for the next frame of a lane, which must be expected."""
         peer = self._peers[address]
         frames = peer.arrived[lane]
-        self._wait(lambda: bool(frames), lambda: peer.receive_error, "nothing arrived")
+        self._wait(peer, lambda: bool(frames), lambda: peer.receive_error, "nothing arrived")
         with self._changed:
             peer.asked[lane] -= 1
             peer.held_bytes -= frames[0].nbytes
@@ -153,9 +152,8 @@ class Mailbox:
             return frames.popleft()
 
     def check(self) -> None:
-        """Raise PeerAborted if another rank has failed."""
-        if self._abort is not None:
-            raise PeerAborted(str(self._abort), self._abort.kind)
+        """Raise PeerAborted if another rank has failed some seconds ago."""
+        _raise_abort(self._abort)
 
     def abort(self, kind: str, reason: str) -> None:
         """Drop the frames that wait to be sent, and tell all other ranks why."""
@@ -193,14 +191,28 @@ class Mailbox:
         )
 
     def _wait(
-        self, is_done: Callable[[], bool], get_error: Callable[[], Exception | None], silence: str
+        self,
+        peer: _Peer,
+        is_done: Callable[[], bool],
+        get_error: Callable[[], Exception | None],
+        silence: str,
     ) -> None:
+        def has_ended() -> bool:
+            return is_done() or self._abort is not None or get_error() is not None
+
         with self._changed:
-            self._changed.wait_for(lambda: is_done() or self._abort or get_error(), self._timeout)
+            self._changed.wait_for(lambda: has_ended() or peer.loss, self._timeout)
+            # gloo never ends the wait for a piece that is half across when the connection is lost.
+            # But a peer may also have ended after its last frame, which a thread still works on.
+            stall = _JOIN_S if isinstance(peer.loss, PeerAborted) else _STALL_S
+            progress = None
+            while peer.loss is not None and progress != (peer.sent, peer.held_bytes):
+                progress = peer.sent, peer.held_bytes
+                self._changed.wait_for(has_ended, stall)
             if is_done():
                 return
-            self.check()
-            error = get_error()
+            _raise_abort(self._abort or peer.loss)
+            error = get_error() or peer.loss
             raise TransportError(error or f"{silence} within {self._timeout:g} s") from error
 
     def _connect(self, address: int) -> _Peer:
@@ -231,15 +243,15 @@ class Mailbox:
             finally:
                 is_posted.set()
             frame.raise_abort(frame.parse(self._transport.wait(handle, FOREVER))[1])
-        except PeerAborted as error:
-            self._abort = self._abort or error
-            self.abort(error.kind, str(error))
-        except (TransportError, ValueError) as error:
+        except (PeerAborted, TransportError, ValueError) as error:
             peer.loss = error
-        finally:
-            with self._changed:
-                peer.is_watched = False
-                self._changed.notify_all()
+        with self._changed:
+            self._changed.notify_all()
+            if not isinstance(peer.loss, PeerAborted):
+                return
+            self._changed.wait_for(lambda: self._has_ended, _GRACE_S)
+            self._abort = self._abort or peer.loss
+        self.abort(peer.loss.kind, str(peer.loss))
 
     def _write(self, peer: _Peer) -> None:
         """Send one piece at a time, so that an abort does not queue behind all of them."""
@@ -298,9 +310,15 @@ class Mailbox:
     def _hear_last_words(self, peer: _Peer) -> Iterator[None]:
         """Let the block report an error, after the abort that the peer may have sent before it."""
         with self._changed:
-            self._changed.wait_for(lambda: not peer.is_watched, _JOIN_S)
+            self._changed.wait_for(lambda: peer.loss, _JOIN_S)
             yield
             self._changed.notify_all()
+
+
+def _raise_abort(error: Exception | None) -> None:
+    """Raise a copy of an abort, since several threads and calls may raise the same one."""
+    if isinstance(error, PeerAborted):
+        raise PeerAborted(str(error), error.kind)
 
 
 def _parse(data: bytearray) -> tuple[Lane, Frame]:
