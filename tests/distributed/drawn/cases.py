@@ -111,8 +111,9 @@ def _draw_pipeline(draw, seed, driver, nbytes):
     draw.shuffle(tensors)
     dtype = draw.choice([torch.float32, torch.float32, torch.bfloat16])
     shape = _draw_shape(draw, nbytes // dtype.itemsize)
-    # In a narrower activation, outliers would be as frequent as the values of a mask.
-    has_outlier = shape[2] >= 64 and draw.random() < 0.3
+    # In a narrower activation, outliers would be as frequent as the values of a mask. In a row of
+    # a few tokens, the codecs have no bytes to spare for one.
+    has_outlier = shape[1] >= 8 and shape[2] >= 64 and draw.random() < 0.3
     how = draw.choice(["kill", "close" if isinstance(driver, Loop) else "raise"])
     moment = draw.choice([0, draw.random(), draw.random(), draw.random()])
     failure = Failure(how, draw.randrange(ranks), moment, draw.random() < 0.3)
