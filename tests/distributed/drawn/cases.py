@@ -114,6 +114,8 @@ def _draw_pipeline(draw, seed, driver, nbytes):
     # In a narrower activation, outliers would be as frequent as the values of a mask. In a row of
     # a few tokens, the codecs have no bytes to spare for one.
     has_outlier = shape[1] >= 8 and shape[2] >= 64 and draw.random() < 0.3
+    # With as many rows as positions, one in the first or last channel can't be told from padding.
+    channels = [7] * 3 if 0 <= shape[1] - shape[0] < 5 else [0, 7, -1]
     how = draw.choice(["kill", "close" if isinstance(driver, Loop) else "raise"])
     moment = draw.choice([0, draw.random(), draw.random(), draw.random()])
     failure = Failure(how, draw.randrange(ranks), moment, draw.random() < 0.3)
@@ -129,7 +131,7 @@ def _draw_pipeline(draw, seed, driver, nbytes):
         layout=draw.choice(["rows", "positions", "tokens", "flat"]),
         tensors=tuple(tensors),
         masked_value=draw.choice([-1e4, -1e9, torch.finfo(dtype).min, -math.inf]),
-        outlier_channel=draw.choice([0, 7, -1]) if has_outlier else None,
+        outlier_channel=draw.choice(channels) if has_outlier else None,
         is_frozen=draw.random() < 0.2,
         forward=draw.choice(list(FORWARD_BITS)),
         backward=draw.choice(list(BACKWARD_BITS)),

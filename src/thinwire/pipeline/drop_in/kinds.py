@@ -6,6 +6,7 @@ sent exactly, which costs bytes and never correctness.
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 from typing import Literal, NamedTuple
 
@@ -18,6 +19,7 @@ from thinwire.pipeline.drop_in.evidence import Origins, find_original
 from thinwire.pipeline.drop_in.samples import Samples, looks_like_mask
 from thinwire.pipeline.drop_in.stream import Arrival, Flag, Label, Stream
 from thinwire.pipeline.drop_in.warnings import Warnings
+from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
 from thinwire.pipeline.tensors import is_compressible
 
 TensorKind = Literal["activation", "gradient", "exact"]
@@ -86,6 +88,8 @@ class Labeller:
         self._trained: set[tuple[_Slot, int]] = set()
         #: The same for a stage's only float tensor, and whether it was that in training.
         self._alone: dict[tuple[_Slot, int], bool] = {}
+        #: The number of values of the latest tensors that have begun a micro-batch.
+        self._input_sizes: collections.deque[int] = collections.deque(maxlen=MAX_UNANSWERED)
         #: The slots whose first tensor in training had no original.
         self._searched_in_vain: set[_Slot] = set()
 
@@ -104,6 +108,7 @@ class Labeller:
         before = self._microbatch
         begins = arrival.is_part_of_microbatch and arrival.stream.number == 0
         if begins and arrival is not before.arrival:
+            self._input_sizes.append(arrival.shape.numel())
             self.resume_microbatch(peer, arrival)
             if before.arrival is not None and before.arrival.stream == arrival.stream:
                 self._microbatch.is_ahead = not before.activations
@@ -165,8 +170,7 @@ class Labeller:
         if slot.place >= _MAX_SEARCHED or slot in self._searched_in_vain:
             return None
         # Interleaved stages hand an activation back, but the last stage may return its logits.
-        arrival = microbatch.arrival
-        if arrival is not None and microbatch.goes_back(slot.peer) and not arrival.fits(x):
+        if microbatch.goes_back(slot.peer) and x.numel() not in self._input_sizes:
             return None
         original = find_original(x)
         # In an activation's slot, a gradient or a table may have come first this time.

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.data_parallel.reducer import connect
+from thinwire.frame import Direction
 from thinwire.network import Transport, TransportError
 from thinwire.pipeline.assembly import group_ranks
 from thinwire.pipeline.control import Control
@@ -45,8 +46,6 @@ class Receive:
     into: Tensor
     peer: int
     lane: Lane
-    #: Whether it comes from a hand-written loop, whose later sends have to be recognized.
-    is_callers: bool = False
     arrival: Arrival | None = None
 
 
@@ -251,10 +250,17 @@ class Links(LinkCoder):
         with self.broadcast_errors():
             self._check_matching("from", src, group, tag)
         receive = self.start_receive(tensor, src, Lane.MAIN)
-        receive.is_callers = True
 
         def finish() -> None:
-            self._labeller.follow_arrival(receive.peer, self.finish_receive(receive))
+            completed = self._complete_receives(receive)
+            for one, arrival in completed:
+                self._labeller.gradients.add(one.into, one.peer, arrival)
+            assert receive.arrival is not None
+            if receive.arrival.stream.direction != Direction.BACKWARD:
+                # The caller may wait only for the last tensor of a micro-batch.
+                for _, earlier in completed:
+                    self._labeller.follow_arrival(receive.peer, earlier)
+                self._labeller.follow_arrival(receive.peer, receive.arrival)
 
         return _Work(finish)
 
@@ -356,19 +362,24 @@ class Links(LinkCoder):
     @internal
     def finish_receive(self, receive: Receive) -> Arrival:
         """Complete a receive and all that are ahead of it."""
-        queue = self._queues[receive.peer, receive.lane]
-        with self.broadcast_errors(f"from rank {self._ranks[receive.peer]}"), queue.lock:
-            while receive.arrival is None:
+        self._complete_receives(receive)
+        assert receive.arrival is not None
+        return receive.arrival
+
+    def _complete_receives(self, last: Receive) -> list[tuple[Receive, Arrival]]:
+        """Complete the receives up to ``last``, and return those that were not complete yet."""
+        queue = self._queues[last.peer, last.lane]
+        completed = []
+        with self.broadcast_errors(f"from rank {self._ranks[last.peer]}"), queue.lock:
+            while last.arrival is None:
                 first = queue.receives.popleft()
                 place, sections, _ = self._mailbox.take(first.peer, first.lane)
                 try:
                     first.arrival = self.decode(place, sections, first.peer, first.into)
                 except ValueError as error:
                     raise TransportError(str(error)) from error
-                if first.is_callers:  # The caller need not wait for it, as a later one is complete.
-                    self._labeller.gradients.add(first.into, first.peer, first.arrival)
-                    self._labeller.follow_arrival(first.peer, first.arrival)
-        return receive.arrival
+                completed.append((first, first.arrival))
+        return completed
 
     @internal
     def meet(self, peer: int) -> None:
