@@ -79,6 +79,18 @@ def test_only_the_activation_is_compressed_beside_targets_of_its_shape(how, side
             assert [carry(links, 0, 1, HANDED_OVER[how](x))[0] for x in tensors] == expected
 
 
+def test_a_micro_batch_that_was_seen_outlasts_the_arrival_of_another():
+    links = connect(3, "delta(int4)")
+    for number in range(2):
+        links[0].see(TOKENS)
+        _, first = carry(links, 0, 1, compute())
+        links[1].see(first)
+        links[0].see(TOKENS + 100 * (number + 1))
+        carry(links, 0, 1, compute())
+        carry(links, 1, 2, compute(first))
+    assert links[1].report()["revisits"] == ROWS
+
+
 def test_a_named_kind_needs_no_evidence():
     links = connect()
     x = torch.randn(SHAPE)

@@ -57,6 +57,7 @@ class _Microbatch:
         doubts: The slot and the width of up to two that were sent exactly for lack of evidence.
         is_training: Whether gradients were enabled when the last of them was sent.
         is_named: Whether anything tells where a micro-batch begins.
+        is_seen: Whether the caller has named it. It then stays until one of its tensors is sent.
         is_ahead: Whether it was received while the one before it had not been sent on.
     """
 
@@ -69,6 +70,7 @@ class _Microbatch:
     doubts: list[tuple[_Slot, int]] = dataclasses.field(default_factory=list)
     is_training: bool = False
     is_named: bool = True
+    is_seen: bool = False
     is_ahead: bool = False
 
     def goes_back(self, peer: int) -> bool:
@@ -96,22 +98,25 @@ class Labeller:
     def begin_microbatch(self, samples: Samples | None) -> None:
         """Begin a micro-batch on the first stage."""
         self._end_microbatch()
-        self._microbatch = _Microbatch(0, samples)
+        self._microbatch = _Microbatch(0, samples, is_seen=True)
 
-    def resume_microbatch(self, peer: int, arrival: Arrival) -> None:
+    def resume_microbatch(self, peer: int, arrival: Arrival, is_seen: bool = True) -> None:
         """Continue with the micro-batch of a tensor that was received."""
         self._end_microbatch()
-        self._microbatch = _Microbatch(arrival.stream.edge + 1, arrival.samples, peer, arrival)
+        edge = arrival.stream.edge + 1
+        self._microbatch = _Microbatch(edge, arrival.samples, peer, arrival, is_seen=is_seen)
 
     def follow_arrival(self, peer: int, arrival: Arrival) -> None:
         """Continue with the micro-batch that a tensor begins, if it begins one."""
         before = self._microbatch
-        begins = arrival.is_part_of_microbatch and arrival.stream.number == 0
-        if begins and arrival is not before.arrival:
-            self._input_sizes.append(arrival.shape.numel())
-            self.resume_microbatch(peer, arrival)
-            if before.arrival is not None and before.arrival.stream == arrival.stream:
-                self._microbatch.is_ahead = not before.activations
+        if not arrival.is_part_of_microbatch or arrival.stream.number or arrival is before.arrival:
+            return
+        self._input_sizes.append(arrival.shape.numel())
+        if before.is_seen and not before.floats:
+            return
+        self.resume_microbatch(peer, arrival, is_seen=False)
+        if before.arrival is not None and before.arrival.stream == arrival.stream:
+            self._microbatch.is_ahead = not before.activations
 
     def _end_microbatch(self) -> None:
         """Learn from a micro-batch in which no activation was found."""
