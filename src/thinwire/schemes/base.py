@@ -13,7 +13,7 @@ import functools
 import math
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
@@ -29,7 +29,7 @@ from thinwire.frame import Kind, Section
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.schemes.prediction import Expectations
 from thinwire.store.references import ReferenceStore
-from thinwire.utils.compatibility import internal, renamed_members
+from thinwire.utils.compatibility import Internal, internal, renamed_members
 from thinwire.utils.errors import FrameError, SpecError
 from thinwire.utils.spec import Named
 
@@ -255,6 +255,18 @@ class End(ABC):  # noqa: B024  its two roles are abstract
     def observe_gradient(self, microbatch: int, gradient: Tensor) -> None:
         """Learn from the gradient that has come back for a tensor that this end has sent."""
 
+    @internal
+    def make_observer(self, microbatch: int) -> Callable[[Tensor], Any] | None:
+        """Return a function that measures a sent tensor's gradient, if this end learns from it.
+
+        It replaces ``observe_gradient`` where the gradient comes back after the step has ended.
+        """
+        return None
+
+    @internal  # noqa: B027  as above
+    def learn_observations(self, observations: Sequence[Any]) -> None:
+        """Learn from results of the functions of ``make_observer``, between two steps."""
+
     def remembers(self, microbatch: int) -> bool:
         """Return whether both ends hold a reference for each row of a micro-batch of the step."""
         return False
@@ -343,6 +355,10 @@ class Receiver(End):
     each micro-batch, in any order, and ``end_step`` if all ranks complete the step. A subclass must
     implement ``decode``. See ``Scheme`` for an example.
     """
+
+    #: A contiguous CPU tensor of the next message's shape and dtype, which ``decode`` may fill and
+    #: return, since new pages of memory cost much time.
+    out: Internal[Tensor | None] = None
 
     @abstractmethod
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:

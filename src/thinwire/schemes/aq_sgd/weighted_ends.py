@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -45,6 +45,7 @@ _LEAST_SHARE = 0.8  # The values get this share of the budget even in a very sma
 _NARROW = 512  # Of tokens that are n times as wide, every n-th is learned from, to save time.
 _CHANNELS_EVERY = 4  # The weights of the channels are sent every so many steps.
 _FAR = 8  # A reference is of no use if its largest value is this many times that of its row.
+_Observer = Callable[[Tensor], sensitivities.Observation | None]
 
 
 class _Tokens(NamedTuple):
@@ -218,17 +219,29 @@ class WeightedSender(_WeightedEnd, PredictingSender):
         self._awaiting_gradient.clear()
         self._observations.clear()
 
+    def make_observer(self, microbatch: int) -> _Observer | None:
+        if microbatch not in self._awaiting_gradient:
+            return None
+        shape, *tokens = self._awaiting_gradient.pop(microbatch)
+        return lambda x: sensitivities.observe(x, *tokens) if x.shape == shape else None
+
     def observe_gradient(self, microbatch: int, gradient: Tensor) -> None:
-        shape, *tokens = self._awaiting_gradient.pop(microbatch, [None])
-        observation = sensitivities.observe(gradient, *tokens) if gradient.shape == shape else None
-        if observation is not None:
+        observe = self.make_observer(microbatch)
+        if observe and (observation := observe(gradient)):
             self._observations[microbatch] = observation
+
+    def learn_observations(self, observations: Sequence[sensitivities.Observation]) -> None:
+        statistics = self._predictor.tokens
+        if statistics is None:
+            return
+        # Tokens of another width may have started new tables in the meantime.
+        fitting = [one for one in observations if len(one.channels) == statistics.table.width]
+        if fitting:
+            statistics.sensitivity.learn(fitting)
 
     def _update_weights(self, statistics: TokenStatistics) -> None:
         super()._update_weights(statistics)
-        observations = [self._observations.pop(number) for number in sorted(self._observations)]
-        if observations:
-            statistics.sensitivity.learn(observations)
+        self.learn_observations([self._observations.pop(i) for i in sorted(self._observations)])
 
     def encode_message(self, message: Message) -> list[Section]:
         visit = message.visit
@@ -263,9 +276,11 @@ class WeightedSender(_WeightedEnd, PredictingSender):
         self._awaiting_gradient[message.microbatch] = message.shape, *sample
         is_training = self.learned is self._predictor
         if is_training and message.microbatch == 0 and sensitivity.steps[0] % _CHANNELS_EVERY == 1:
-            self._next_channel_codes = sensitivity.channel_codes()
-            payload = torch.from_numpy(nibbles(self._next_channel_codes))
-            sections.append(message.append_side_section(Kind.MAP, payload))
+            codes = sensitivity.channel_codes()
+            if not np.array_equal(codes, tokens.statistics.channels):
+                self._next_channel_codes = codes
+                payload = torch.from_numpy(nibbles(codes))
+                sections.append(message.append_side_section(Kind.MAP, payload))
         if tokens.is_harmed.any():
             payload = harm.to_payload(tokens.is_harmed)
             sections.append(message.append_side_section(Kind.APART, payload))
