@@ -58,6 +58,8 @@ CODECS = {
     "tile:bits=8": "1eecf3019bae702c",
     "entropy:1": "6f81a1e163ec0f7e",
     "entropy:2.5": "fff99f18523f1514",
+    "entropy:1,dither": "3e2f960324965f86",
+    "entropy:3.5,dither": "dd085abb15efa161",
     "tokenwise:1.5": "3aecfbc823b33196",
     "tokenwise:6": "efde58b6faeb27f6",
     "topk:0.1": "def7006da40bc1c9",

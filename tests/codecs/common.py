@@ -36,6 +36,7 @@ LOSSY = [
     "int4:zstd",
     "tile",
     "entropy:2.5",
+    "entropy:3.5,dither",
     "tokenwise:1.5",
     "topk:0.1",
     "randk:0.2",

@@ -11,7 +11,8 @@ import thinwire as tw
 from tests.codecs.common import normal
 from thinwire.native import library
 
-NAMES = ["entropy", "tokenwise"]
+#: Specs with a place for the budget.
+SPECS = ["entropy:{}", "entropy:{},dither", "tokenwise:{}"]
 
 
 def uneven(*shape, seed=0):
@@ -27,19 +28,19 @@ def trip(spec, x, **options):
     return codec.decode(payload, x.shape, x.dtype), 8 * len(payload) / x.numel()
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("bits", [1, 1.3, 2.5, 4, 6])
 @pytest.mark.parametrize("shape", [(2, 50, 576), (1, 300, 896), (4, 64, 96)])
-def test_a_message_uses_nearly_all_of_its_budget_and_no_more(name, bits, shape):
+def test_a_message_uses_nearly_all_of_its_budget_and_no_more(spec, bits, shape):
     for x in (normal(*shape), uneven(*shape)):
-        assert 0.95 * bits < trip(f"{name}:{bits}", x)[1] <= bits
+        assert 0.95 * bits < trip(spec.format(bits), x)[1] <= bits
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("bits", ["0.9", "6.1", "nan", "-2"])
-def test_a_budget_is_from_1_to_6_bits(name, bits):
+def test_a_budget_is_from_1_to_6_bits(spec, bits):
     with pytest.raises(tw.SpecError):
-        tw.codec(f"{name}:{bits}")
+        tw.codec(spec.format(bits))
 
 
 @pytest.mark.parametrize("bits", [2, 3, 5])
@@ -64,10 +65,11 @@ SPIKES[..., 70] = 0.3
 @pytest.mark.long
 @pytest.mark.parametrize("bits", [1, 2.5])
 @pytest.mark.parametrize("x", [uneven(2, 12, 576), uneven(1, 20, 100).abs(), SPIKES])
-def test_the_mean_of_1000_codings_of_tokenwise_converges_on_the_input(bits, x):
+@pytest.mark.parametrize("spec", SPECS[1:])
+def test_the_mean_of_1000_stochastic_codings_converges_on_the_input(spec, bits, x):
     total, variance = torch.zeros_like(x, dtype=torch.float64), 0.0
     for seed in range(1000):
-        y, _ = trip(f"tokenwise:{bits}", x, seed=seed)
+        y, _ = trip(spec.format(bits), x, seed=seed)
         total += y
         variance += float((y - x).square().sum()) / 1000
     # Without any bias, the squared error of the mean is expected to be the variance over 1,000.
@@ -115,12 +117,14 @@ def outcome(codec, payload, x, lengths):
         return None
 
 
-@pytest.mark.long_except("entropy")
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.long_except("entropy:{}")
+@pytest.mark.parametrize("spec", SPECS)
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(messages(), st.sampled_from([1, 2.5, 6]), st.integers(0, 2**20))
-def test_all_kernels_agree_with_the_twin_also_on_damaged_payloads(name, message, bits, seed):
-    codec, (x, lengths) = tw.codec(f"{name}:{bits}"), message
+def test_all_kernels_agree_with_the_twin_also_on_damaged_payloads(spec, message, bits, seed):
+    codec, (x, lengths) = tw.codec(spec.format(bits)), message
+    if x.numel() and lengths is None:  # The message serves as its own activations.
+        codec = codec.for_shape(x.shape).for_activations(x.flatten())
     found = []
     for level in [library.EAGER, *library.levels()]:
         with library.forced(level):
@@ -134,9 +138,9 @@ def test_all_kernels_agree_with_the_twin_also_on_damaged_payloads(name, message,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", NAMES)
-def test_the_twin_agrees_on_a_message_of_several_blocks(name):
-    codec, x = tw.codec(f"{name}:2"), uneven(1, 150, 1088)
+@pytest.mark.parametrize("spec", SPECS)
+def test_the_twin_agrees_on_a_message_of_several_blocks(spec):
+    codec, x = tw.codec(spec.format(2)), uneven(1, 150, 1088)
     payload = codec.encode(x)
     y = codec.decode(payload, x.shape, x.dtype)
     with library.forced(library.EAGER):

@@ -23,8 +23,8 @@
 
 extern "C" {
 int64_t tw_tokens_norms(const tw::Tokens* x, float* factors, float* energies);
-int64_t tw_entropy_encode(const tw::Tokens* x, const tw::EntropyModel* model, tw::EntropyStreams* streams);
-int64_t tw_entropy_decode(const tw::EntropyStreams* streams, const tw::EntropyModel* model, const tw::Tokens* y);
+int64_t tw_entropy_encode(const tw::EntropyModel* model, const tw::Tokens* x, tw::EntropyStreams* streams);
+int64_t tw_entropy_decode(const tw::EntropyModel* model, const tw::EntropyStreams* streams, const tw::Tokens* y);
 void tw_tokenwise_encode(const tw::Tokens* x, const float* factors, const uint8_t* bits, int64_t seed, float* scales,
                          uint8_t* planes);
 void tw_tokenwise_decode(const uint8_t* planes, const float* scales, const uint8_t* bits, int64_t seed,
@@ -637,12 +637,12 @@ bool alike_at_every_level(const char* complaint, std::initializer_list<const Mem
   return noted(answer, answer, results);
 }
 
-// A round trip with equal slots for all symbols, of which the words may be damaged.
+// A round trip with equal slots for all symbols, with or without dither, of which the words may be damaged.
 bool fuzz_entropy(Random& random) {
   static std::vector<int32_t> codes, symbols;
-  for (int k = static_cast<int>(codes.size()); k < 20 * 257; ++k)
+  for (int k = static_cast<int>(codes.size()); k < 28 * 257; ++k)
     codes.push_back(k % 257 % 256 ? k % 257 * 16 | 16 << 12 : INT32_MIN | 16 << 12);
-  for (uint32_t k = static_cast<uint32_t>(symbols.size()); k < 20 * 4096; ++k)
+  for (uint32_t k = static_cast<uint32_t>(symbols.size()); k < 28 * 4096; ++k)
     symbols.push_back(static_cast<int32_t>(k % 16 | 16 << 12 | (k / 16 + 128) << 24));
   const DrawnTokens x(random);
   if (!x.is_finite) return false;
@@ -654,11 +654,24 @@ bool fuzz_entropy(Random& random) {
   std::vector<int64_t> block_words(x.count);
   Memory words(random, 2 * room, 2), escapes(random, 4 * room, 4), y(random, x.memory.nbytes(), 4);
   tw::EntropyStreams free{};
-  const tw::EntropyModel coding{tokens.data(), channels.data(), codes.data(), std::min(x.factors[0], 1e30f) * 64};
+  const float inverse = std::min(x.factors[0], 1e30f) * 64;
+  tw::EntropyModel model{0.5f, inverse, 0, tokens.data(), channels.data(), codes.data(), nullptr, nullptr, nullptr};
+  std::vector<float> steps(x.count), inverses(x.count), shares(x.count);
+  if (random.once_in(2)) {
+    for (int64_t t = 0; t < x.count; ++t) {
+      inverses[t] = inverse * static_cast<float>(random.within(1, 8));
+      steps[t] = 1.0f / inverses[t];
+      shares[t] = static_cast<float>(random.below(5)) / 4;
+    }
+    model.seed = random.below(int64_t{1} << 32);
+    model.steps = steps.data();
+    model.inverses = inverses.data();
+    model.shares = shares.data();
+  }
   const bool fits = alike_at_every_level("tw_entropy_encode: levels disagree", {&words, &escapes}, [&] {
     std::memset(escapes.data(), 0, static_cast<size_t>(escapes.nbytes()));
     free = {words.as<uint16_t>(), room, escapes.as<float>(), room, block_words.data(), block_tokens};
-    const bool accepted = tw_entropy_encode(&x.tokens, &coding, &free);
+    const bool accepted = tw_entropy_encode(&model, &x.tokens, &free);
     if (accepted) std::memset(words.data(), 0, static_cast<size_t>(2 * free.word_count));
     return accepted;
   });
@@ -670,10 +683,10 @@ bool fuzz_entropy(Random& random) {
   if (is_damaged) padded.data()[random.below(2 * used)] ^= static_cast<uint8_t>(random.within(1, 255));
   const tw::EntropyStreams streams{padded.as<uint16_t>(),    used, free.escapes + free.escape_count,
                                    room - free.escape_count, block_words.data(), block_tokens};
-  const tw::EntropyModel decoding{tokens.data(), channels.data(), symbols.data(), 0.5f};
+  model.table = symbols.data();
   const tw::Tokens target{x.dtype, y.data(), x.count, x.width};
   const bool accepted = alike_at_every_level("tw_entropy_decode: levels disagree", {&y},
-                                             [&] { return tw_entropy_decode(&streams, &decoding, &target) != 0; });
+                                             [&] { return tw_entropy_decode(&model, &streams, &target) != 0; });
   require(accepted || is_damaged, "tw_entropy_decode: refuses what was encoded");
   return accepted;
 }

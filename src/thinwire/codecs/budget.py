@@ -16,6 +16,7 @@ from typing import Any, Self
 
 import numpy as np
 import torch
+import xxhash
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -31,6 +32,7 @@ _UNIT, _WIDEST = 64, 1 << 16  # the kernels take widths that are multiples of th
 _PIECE = 1024  # the width of tokens that are cut from longer vectors
 #: The bytes by which a very small message may exceed its budget, for its headers.
 _SLACK = 192
+_SINK = 5  # times the median root mean square of the activations
 _LEVELS = (6, 5, 4, 3, 2.5, 2, 1.5, 1)
 
 
@@ -40,6 +42,10 @@ class BudgetCodec(Codec):
 
     bits: float = dataclasses.field(metadata={"positional": "2.5"})
     token_width: int = dataclasses.field(default=0, init=False, repr=False, compare=False)
+    #: The last dimension of the tensor, of which a token may join several vectors.
+    vector_width: int = dataclasses.field(default=0, init=False, repr=False, compare=False)
+    #: For each token, how many times the usual activation it has if it is a sink, and else 1.
+    sink_weights: Any = dataclasses.field(default=1.0, init=False, repr=False, compare=False)
 
     encodes_rows_jointly = True
     fixed_size = False
@@ -63,10 +69,26 @@ class BudgetCodec(Codec):
         super().check_payload_size(payload, shape, total // ((1 + _SLACK) * 2 * _WIDEST), total)
 
     def for_shape(self, shape: Sequence[int]) -> Self:
-        width = max(1, shape[-1]) if len(shape) > 1 and shape[-1] <= _WIDEST else _PIECE
+        has_vectors = len(shape) > 1 and shape[-1] <= _WIDEST
+        vector_width = max(1, shape[-1]) if has_vectors else _PIECE
+        width = vector_width
         if math.lcm(width, _UNIT) <= 8 * _UNIT:  # narrow tokens are joined instead of padded
             width = math.lcm(width, _UNIT)
-        return self.copy_with(token_width=width * math.ceil(_UNIT / width))
+        token_width = width * math.ceil(_UNIT / width)
+        return self.copy_with(token_width=token_width, vector_width=vector_width)
+
+    def for_activations(self, activations: Tensor) -> Self:
+        # The gradient of an attention sink is tiny, but is multiplied by huge activations on its
+        # way to the weights. It is therefore coded as if it were as many times larger.
+        if not self.weighs_sinks:
+            return self
+        tokens = to_tokens(activations, min(self.token_width, len(activations)))
+        norms = token_kernels.norms(tokens)
+        if norms is None:
+            return self
+        rms = norms.rms(tokens.shape[1])
+        ratios = rms / max(np.sort(rms)[(len(rms) - 1) // 2], 2.0**-20 * rms.max(), 1e-300)
+        return self.copy_with(sink_weights=np.where(ratios > _SINK, ratios, 1.0))
 
     def copy_with(self, **hidden: Any) -> Self:
         """Return an equal codec with other values of the fields that are not options."""
@@ -148,6 +170,11 @@ def to_tokens(values: Tensor, width: int) -> Tensor:
     return torch.nn.functional.pad(tokens, (0, -width % _UNIT)) if width % _UNIT else tokens
 
 
+def hash_seeds(seeds: Tensor) -> tuple[int, int]:
+    """Return two seeds of 32 bits for a message, from the seeds of its rows."""
+    return divmod(xxhash.xxh64_intdigest(seeds.cpu().numpy().tobytes()), 1 << 32)
+
+
 def nibbles(values: NDArray[Any]) -> NDArray[np.uint8]:
     """Pack numbers from 0 to 15 in pairs, the first of each in the low bits."""
     padded = np.append(values, [0] * (len(values) % 2)).astype(np.uint8)
@@ -172,6 +199,10 @@ class Reader:
             raise EOFError
         part, self._rest = self._rest[:nbytes], self._rest[nbytes:]
         return np.frombuffer(part.copy(), dtype)
+
+    def unpack(self, fields: struct.Struct) -> tuple[Any, ...]:
+        """Return the next ``fields``."""
+        return fields.unpack(self.take(np.uint8, fields.size).tobytes())
 
     def nibbles(self, count: int) -> NDArray[np.uint8]:
         """Return the next ``count`` numbers that ``nibbles`` has packed."""

@@ -10,6 +10,9 @@ magnitude, as in an attention sink, is sent apart as a float32, so it does not a
 About half of the energy of activations lies in the channels' means, which
 ``predicted(entropy:BITS,by=mean)`` subtracts first. ``thinwire.native.entropy`` defines the
 arithmetic.
+
+``entropy:BITS,dither`` is for gradients. It rounds without a bias, as ``thinwire.codecs.dither``
+explains, and gives the gradients of attention sinks finer steps.
 """
 
 from __future__ import annotations
@@ -21,11 +24,13 @@ import struct
 from typing import Any, ClassVar
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
-from thinwire.codecs.budget import WIDTH_FIELD, BudgetCodec, Reader, nibbles
+from thinwire.codecs.budget import WIDTH_FIELD, BudgetCodec, Reader, hash_seeds, nibbles
+from thinwire.codecs.dither import DitherFields, compute_shares, find_zero_vectors
 from thinwire.native import entropy, token_kernels
-from thinwire.native.entropy import BIT, CLASSES, STATE_WORDS, UNIT_CLASS, Model, Streams
+from thinwire.native.entropy import BIT, CLASSES, STATE_WORDS, UNIT_CLASS, Dither, Model, Streams
 from thinwire.native.tokens import GROUP, LOG_ZERO, OCTAVE, Norms, logarithm, power
 from thinwire.utils.spec import register
 
@@ -33,6 +38,10 @@ _HEADER = struct.Struct("<iI")  # the logarithm of the step, and the number of e
 _FINEST, _COARSEST = -126 * OCTAVE, 140 * OCTAVE  # steps; at the latter, all values become zero
 _CLASS = OCTAVE // 2
 _USUAL_CHANNEL = 5  # the class of a channel of average magnitude
+_UNIT_TOKEN = UNIT_CLASS - _USUAL_CHANNEL  # the class of a token whose mean magnitude is one step
+_ZERO_TOKEN = -16  # the lowest class of a token, at which all channels have the lowest distribution
+_ZERO_DITHERED_TOKEN = _ZERO_TOKEN - entropy.LOWER_CLASSES
+_LARGEST_SINK = _UNIT_TOKEN + 8  # 16 steps; with finer ones, many values would be escapes
 _FEW_TOKENS = 16  # below which the classes of channels cost more than they save, and are not sent
 _SAMPLE = 1 << 15  # values, at least
 _MARGIN = 0.995  # of the budget, for the error of the sample
@@ -41,18 +50,33 @@ _MARGIN = 0.995  # of the budget, for the error of the sample
 @register("codec", "entropy")
 @dataclasses.dataclass(frozen=True)
 class Entropy(BudgetCodec):
-    """``bits`` for each value of a message at most, from 1 to 6, with all scales and headers."""
+    """``bits`` for each value of a message at most, from 1 to 6, with all scales and headers.
+
+    With ``dither``, the decoded values are unbiased.
+    """
+
+    dither: bool = False
 
     invalid_reason: ClassVar[str] = "damaged codes"
 
+    @property
+    def stochastic(self) -> bool:
+        return self.dither
+
+    @property
+    def weighs_sinks(self) -> bool:
+        return self.dither
+
     def encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
-        message = _Message(x, norms)
+        message = _Message(x, norms, self._plan_dither(x, seeds) if self.dither else None)
         count, width = x.shape
         blocks = -(-count // entropy.block_tokens(width))
         channel_bytes = width // 2 if count >= _FEW_TOKENS else 0
         side = _HEADER.size + count + channel_bytes + 4 * blocks
         states = 2 * STATE_WORDS * blocks
         capacity = max(budget - side, states + budget // 2 + 32)  # for a very small message
+        if message.dither is not None:
+            capacity -= message.dither.nbytes
         step = message.finest_step(capacity - states)
         for attempt in itertools.count():
             model = message.model(step)
@@ -64,6 +88,7 @@ class Entropy(BudgetCodec):
         assert streams is not None
         header = _HEADER.pack(step, len(streams.escapes))
         channels = [nibbles(model.channels)] if count >= _FEW_TOKENS else []
+        dither = [] if message.dither is None else message.limit_refinements(step).pack()
         sizes = streams.block_words.astype(np.uint32)
         return [
             header,
@@ -72,11 +97,20 @@ class Entropy(BudgetCodec):
             sizes,
             streams.words,
             streams.escapes,
+            *dither,
         ]
+
+    def _plan_dither(self, x: Tensor, seeds: Tensor) -> DitherFields:
+        """Return the dither for the tokens ``x``, with the refinements that its sinks deserve."""
+        refinements = (logarithm(np.atleast_1d(self.sink_weights)) + _CLASS // 2) // _CLASS
+        sinks = np.flatnonzero(refinements).astype(np.uint32)
+        zero_vectors = find_zero_vectors(x, self.vector_width, self.token_width)
+        seed, _ = hash_seeds(seeds)
+        return DitherFields(seed, sinks, refinements[sinks].astype(np.uint8), *zero_vectors)
 
     def decode_tokens(self, reader: Reader, y: Tensor) -> bool:
         count, width = y.shape
-        step, escaped = _HEADER.unpack(reader.take(np.uint8, _HEADER.size).tobytes())
+        step, escaped = reader.unpack(_HEADER)
         tokens = reader.take(np.int8, count).astype(np.int32)
         channels = reader.nibbles(width) if count >= _FEW_TOKENS else np.full(width, _USUAL_CHANNEL)
         sizes = reader.take(np.uint32, -(-count // entropy.block_tokens(width))).astype(np.int64)
@@ -85,7 +119,17 @@ class Entropy(BudgetCodec):
         if not is_valid or not np.isfinite(escapes).all():
             return False
         model = Model(tokens, channels.astype(np.int32), _step_size(step))
-        return token_kernels.entropy_decode(Streams(words, sizes, escapes), model, y)
+        streams = Streams(words, sizes, escapes)
+        if not self.dither:
+            return token_kernels.entropy_decode(streams, model, y)
+        dither = DitherFields.read(reader, count, width)
+        if dither is None:
+            return False
+        model = model._replace(dither=_expand_dither(dither, step, tokens))
+        if not token_kernels.entropy_decode(streams, model, y):
+            return False
+        dither.clear_zero_vectors(y)
+        return True
 
 
 def round_to_step(values: Tensor, payload: Tensor) -> Tensor:
@@ -108,11 +152,22 @@ def _step_size(step: int) -> float:
     return float(np.float32(power(min(step, 127 * OCTAVE))))
 
 
+def _expand_dither(fields: DitherFields, step: int, classes: NDArray[np.int32]) -> Dither:
+    """Return the dither of each token, from the logarithm of the step and the tokens' classes."""
+    steps = np.full(len(classes), _step_size(step), np.float32)
+    refined = step - _CLASS * fields.refinements.astype(np.int64)
+    steps[fields.sinks] = power(refined.clip(_FINEST, 127 * OCTAVE))
+    shares = compute_shares(_CLASS * (classes.astype(np.int64) - _UNIT_TOKEN))
+    shares[classes <= _ZERO_DITHERED_TOKEN] = 0
+    return Dither(fields.seed, steps, shares)
+
+
 class _Message:
     """The tokens of a message, with the logarithms of their mean magnitudes."""
 
-    def __init__(self, x: Tensor, norms: Norms) -> None:
+    def __init__(self, x: Tensor, norms: Norms, dither: DitherFields | None = None) -> None:
         self._x, (count, width) = x, x.shape
+        self.dither = dither
         rms = norms.rms(width)
         factors = (1 / rms.clip(2.0**-126, 2.0**126)).astype(np.float32)
         by_token, by_channel = token_kernels.magnitudes(x, factors)
@@ -125,10 +180,27 @@ class _Message:
 
     def model(self, step: int) -> Model:
         """Return the classes for the step whose logarithm is ``step``."""
-        classes = (self._magnitudes + (_CLASS // 2 - step)) // _CLASS + (
-            UNIT_CLASS - _USUAL_CHANNEL
-        )
-        return Model(classes.clip(-16, CLASSES).astype(np.int32), self._channels, _step_size(step))
+        classes = self._classify_tokens(step)
+        if self.dither is None:
+            classes = classes.clip(_ZERO_TOKEN, CLASSES)
+            return Model(classes.astype(np.int32), self._channels, _step_size(step))
+        fields = self.limit_refinements(step)
+        classes[fields.sinks] += fields.refinements
+        tokens = classes.clip(_ZERO_DITHERED_TOKEN, CLASSES).astype(np.int32)
+        return Model(tokens, self._channels, _step_size(step), _expand_dither(fields, step, tokens))
+
+    def _classify_tokens(self, step: int) -> NDArray[np.int64]:
+        return (self._magnitudes + (_CLASS // 2 - step)) // _CLASS + _UNIT_TOKEN
+
+    def limit_refinements(self, step: int) -> DitherFields:
+        """Return the dither without refinements of ``step`` that the symbols could not hold."""
+        assert self.dither is not None
+        room = _LARGEST_SINK - self._classify_tokens(step)[self.dither.sinks]
+        room = np.minimum(room, (step - _FINEST) // _CLASS)
+        if not entropy.inverse(_step_size(step)):  # The last resort makes all values zero.
+            room[:] = 0
+        refinements = room.clip(0, self.dither.refinements).astype(np.uint8)
+        return dataclasses.replace(self.dither, refinements=refinements)
 
     def finest_step(self, nbytes: int) -> int:
         """Return the logarithm of the finest step at which the symbols should fit ``nbytes``."""

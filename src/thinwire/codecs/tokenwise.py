@@ -19,14 +19,13 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import struct
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar
 
 import numpy as np
-import xxhash
 from numpy.typing import NDArray
 from torch import Tensor
 
-from thinwire.codecs.budget import BudgetCodec, Reader, nibbles, to_tokens
+from thinwire.codecs.budget import BudgetCodec, Reader, hash_seeds, nibbles
 from thinwire.native import token_kernels
 from thinwire.native.tokens import LOG_ZERO, OCTAVE, Norms, logarithm, power
 from thinwire.utils.spec import register
@@ -46,7 +45,6 @@ _CHANCES = (power(np.minimum(_RATIOS - _ALWAYS, 0)) * _CERTAIN).astype(np.int64)
 _BITS = (1 + _FURTHER.searchsorted(_RATIOS, "right")).astype(np.uint8)
 _TURNS = 64  # tokens of equal norms get their next bit in this many turns
 _LEAST_BYTES = 128  # for the tokens of a very small message
-_SINK = 5  # times the median root mean square of the activations
 _LARGEST_SCALE = float(np.uint32(0x7F7F0000).view(np.float32))  # in bfloat16
 
 
@@ -56,25 +54,15 @@ class Tokenwise(BudgetCodec):
     """``bits`` for each value of a message at most, from 1 to 6, with all scales and headers."""
 
     bits: float = dataclasses.field(metadata={"positional": "1.5"})
-    _weights: Any = dataclasses.field(default=1.0, init=False, repr=False, compare=False)
 
     invalid_reason: ClassVar[str] = "invalid widths or scales"
     stochastic = weighs_sinks = True
 
-    def for_activations(self, activations: Tensor) -> Self:
-        tokens = to_tokens(activations, min(self.token_width, len(activations)))
-        norms = token_kernels.norms(tokens)
-        if norms is None:
-            return self
-        rms = norms.rms(tokens.shape[1])
-        ratios = rms / max(np.sort(rms)[(len(rms) - 1) // 2], 2.0**-20 * rms.max(), 1e-300)
-        return self.copy_with(_weights=np.where(ratios > _SINK, ratios, 1.0))
-
     def encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
         count, width = x.shape
-        levels = logarithm(norms.rms(width) * self._weights)
+        levels = logarithm(norms.rms(width) * self.sink_weights)
         chances, bits = _allocation(levels, width, budget - _SEED.size - (count + 1) // 2)
-        seed, offset = divmod(xxhash.xxh64_intdigest(seeds.cpu().numpy().tobytes()), 1 << 32)
+        seed, offset = hash_seeds(seeds)
         is_sent = np.diff((chances.cumsum() + offset % _CERTAIN) // _CERTAIN, prepend=0) > 0
         bits = bits * is_sent
         scales, planes = token_kernels.tokenwise_encode(x, norms.factors, bits, seed)

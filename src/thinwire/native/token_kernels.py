@@ -48,9 +48,18 @@ def array_address(array: NDArray[Any]) -> int:
     return address
 
 
-def _model(model: Model, table: NDArray[np.int32], factor: float) -> NDArray[np.int64]:
-    addresses = map(array_address, (model.tokens, model.channels, table))
-    return np.array([*addresses, np.float32(factor).view(np.int32)], np.int64)
+def _call_with_model(name: str, model: Model, table: NDArray[np.int32], *arguments: Any) -> int:
+    """Call a kernel whose first argument is an ``EntropyModel``."""
+    steps = np.array([model.step, entropy.inverse(model.step)], np.float32)
+    arrays = [model.tokens, model.channels, table]
+    seed = 0
+    if model.dither is not None:
+        seed = model.dither.seed
+        arrays += [model.dither.steps, model.dither.inverses, model.dither.shares]
+    addresses = [array_address(array) for array in arrays]
+    fields = np.zeros(8, np.int64)
+    fields[: 2 + len(arrays)] = steps.view(np.int64)[0], seed, *addresses
+    return call_kernel(name, fields, *arguments)
 
 
 def _streams(streams: Streams, words: int, width: int) -> NDArray[np.int64]:
@@ -82,8 +91,7 @@ def entropy_cost(x: Tensor, model: Model, stride: int) -> int:
     """See ``entropy.cost``."""
     if library.library() is None:
         return entropy.cost(x, model, stride)
-    costs = _model(model, entropy.tables().costs, entropy.inverse(model.step))
-    return call_kernel("entropy_cost", x, costs, stride)
+    return _call_with_model("entropy_cost", model, model.tables.costs, x, stride)
 
 
 def entropy_encode(x: Tensor, model: Model, capacity: int) -> Streams | None:
@@ -95,8 +103,7 @@ def entropy_encode(x: Tensor, model: Model, capacity: int) -> Streams | None:
     escapes = np.empty(capacity // 4, np.float32)
     block_words = np.empty(-(-count // entropy.block_tokens(width)), np.int64)
     free = _streams(Streams(words, block_words, escapes), len(words), width)
-    codes = _model(model, entropy.tables().codes, entropy.inverse(model.step))
-    if not call_kernel("entropy_encode", x, codes, free):
+    if not _call_with_model("entropy_encode", model, model.tables.codes, x, free):
         return None
     return Streams(words[free[1] :], block_words, escapes[free[3] :])
 
@@ -107,8 +114,7 @@ def entropy_decode(streams: Streams, model: Model, y: Tensor) -> bool:
         return entropy.decode(streams, model, y)
     padded = streams._replace(words=np.append(streams.words, np.zeros(_WORD_PADDING, np.uint16)))
     arguments = _streams(padded, len(streams.words), y.shape[1])
-    table = entropy.tables().symbols
-    return bool(call_kernel("entropy_decode", arguments, _model(model, table, model.step), y))
+    return bool(_call_with_model("entropy_decode", model, model.tables.symbols, arguments, y))
 
 
 def tokenwise_encode(

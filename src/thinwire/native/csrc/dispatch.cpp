@@ -171,7 +171,7 @@ void clear_rest(void* y, int64_t rows, int64_t n, int64_t stride, const int64_t*
 }  // namespace
 
 // Raised whenever a function's arguments or a struct's layout change.
-TW_EXPORT int tw_abi_version() { return 13; }
+TW_EXPORT int tw_abi_version() { return 14; }
 
 // The levels that this machine can run, best first.
 TW_EXPORT int tw_level_count() { return levels().count; }

@@ -1,6 +1,9 @@
 // The kernels of the codec entropy: rANS with 32 interleaved states, as native/entropy.py defines it.
 #pragma once
 
+#include <type_traits>
+
+#include "noise.h"
 #include "scratch.h"
 #include "tokens.h"
 
@@ -11,7 +14,8 @@ namespace entropy {
 using namespace tokens;
 
 constexpr int32_t kClasses = 20, kSlotBits = 12, kSlots = 1 << kSlotBits, kSymbols = 257, kEscape = -128;
-constexpr int32_t kLeastState = 1 << 15;
+constexpr int32_t kLeastState = 1 << 15, kLowerClasses = 8;
+constexpr float kFar = 256.0f;
 
 TW_INLINE vi gathered(const int32_t* table, vi index) {
 #if defined(__AVX512F__)
@@ -96,15 +100,74 @@ TW_INLINE vi pulled(const uint16_t*& p, vi mask) {
 #endif
 }
 
-TW_INLINE vi classes_at(const int32_t* channels, int32_t token) {
-  const vi sum = maximum(load<vi>(channels) + token, vi{});
-  return sum < kClasses - 1 ? sum : splat(kClasses - 1);
-}
+// A group of values.
+struct Group {
+  vf vectors[kVectors];
+};
 
-// The model's table at the symbols of the values `x`.
-TW_INLINE vi entries_of(vf x, vi classes, const EntropyModel& model) {
-  static_assert(kSymbols == 257, "the product below");
-  return gathered(model.table + 128, (classes << 8) + classes + nearest(clamped(x * model.factor, 128.0f)));
+// Turns the values of one token into symbols and back, group by group from the position `start` on.
+template <bool dithered>
+class Quantizer {
+ public:
+  TW_INLINE Quantizer(const EntropyModel& model, int64_t t, int64_t start)
+      : channels_(model.channels),
+        class_(model.tokens[t] + kLower),
+        step_(dithered ? model.steps[t] : model.step),
+        inverse_(dithered ? model.inverses[t] : model.inverse),
+        share_(dithered ? model.shares[t] : 0.0f),
+        draws_(Noise(static_cast<int64_t>(static_cast<uint64_t>(model.seed) << 32) | t), start) {}
+
+  // The rows of the tables for the vector at position i.
+  TW_INLINE vi classes(int64_t i) const {
+    const vi sum = maximum(load<vi>(channels_ + i) + class_, vi{});
+    return sum < kHighest ? sum : splat(kHighest);
+  }
+
+  TW_INLINE Group next_noise() {
+    Group noise{};
+    if constexpr (dithered) {
+      TW_UNROLLED for (int k = 0; k < kVectors; k += 2) {
+        const Two drawn = draws_.next();
+        noise.vectors[k] = plus_scaled(drawn.a, splat(kNoiseUnit), splat(-0.5f));
+        noise.vectors[k + 1] = plus_scaled(drawn.b, splat(kNoiseUnit), splat(-0.5f));
+      }
+    }
+    return noise;
+  }
+
+  // The entries of `table` for the symbols of the vector x at position i.
+  TW_INLINE vi entries(const int32_t* table, int64_t i, vf x, vf noise) const {
+    static_assert(kSymbols == 257, "the product below");
+    const vi rows = classes(i);
+    return gathered(table + 128, (rows << 8) + rows + symbols(x, noise, 128.0f));
+  }
+
+  TW_INLINE vf values(vi symbols, vf noise) const {
+    const vf units = dithered ? to_float(symbols) - noise * share_ : to_float(symbols);
+    return clamped(units * step_, kLargest);
+  }
+
+  TW_INLINE vf escape_values(vf x, vf noise) const {
+    if constexpr (!dithered) return x;
+    return absolute(x * inverse_) < kFar ? values(symbols(x, noise, 2 * kFar), noise) : x;
+  }
+
+ private:
+  static constexpr int32_t kLower = dithered ? kLowerClasses : 0, kHighest = kLower + kClasses - 1;
+  const int32_t* channels_;
+  int32_t class_;
+  float step_, inverse_, share_;
+  Draws<false, true> draws_;  // A token has at most 2**16 values, so its positions are regular.
+
+  TW_INLINE vi symbols(vf x, vf noise, float limit) const {
+    return nearest(clamped(dithered ? x * inverse_ + noise : x * inverse_, limit));
+  }
+};
+
+// Calls f(E{}, values, whether the model has dither, as a type).
+template <class F>
+TW_INLINE auto with_model(const Tokens& x, const EntropyModel& model, const F& f) {
+  return with_values(x, [&](auto e, auto* p) { return model.steps ? f(e, p, std::true_type{}) : f(e, p, std::false_type{}); });
 }
 
 inline void magnitudes(const Tokens& x, const float* factors, int32_t* by_token, int32_t* by_channel) {
@@ -125,13 +188,15 @@ inline void magnitudes(const Tokens& x, const float* factors, int32_t* by_token,
 }
 
 inline int64_t cost(const Tokens& x, const EntropyModel& model, int64_t stride) {
-  return with_values(x, [&](auto e, const auto* p) {
+  return with_model(x, model, [&](auto e, const auto* p, auto dithered) {
     int64_t total = 0, i = 0;
     for (int64_t t = 0; t < x.count; ++t, p += x.width, i -= x.width) {
       vi costs{};
       for (; i < x.width; i += stride * kGroup) {
-        TW_UNROLLED for (int k = 0; k < kGroup; k += W) {
-          costs += entries_of(decltype(e)::load(p + i + k), classes_at(model.channels + i + k, model.tokens[t]), model);
+        Quantizer<decltype(dithered)::value> quantizer(model, t, i);
+        const Group noise = quantizer.next_noise();
+        TW_UNROLLED for (int k = 0; k < kVectors; ++k) {
+          costs += quantizer.entries(model.table, i + k * W, decltype(e)::load(p + i + k * W), noise.vectors[k]);
         }
       }
       total += total_of(costs);
@@ -141,7 +206,7 @@ inline int64_t cost(const Tokens& x, const EntropyModel& model, int64_t stride) 
 }
 
 // Both streams are written from their ends. Their counts are those of the free space, before and after.
-template <class E>
+template <class E, bool dithered>
 bool encode_as(const typename E::T* x, int64_t count, int64_t width, const EntropyModel model, EntropyStreams& streams) {
   int32_t* const entries = static_cast<int32_t*>(scratch(kValueSlot, 4 * width));
   uint16_t* words = streams.words + streams.word_count;
@@ -153,18 +218,22 @@ bool encode_as(const typename E::T* x, int64_t count, int64_t width, const Entro
     for (vi& state : states) state = splat(kLeastState);
     for (int64_t t = std::min(count, first + streams.block_tokens); t-- > first;) {
       const typename E::T* const p = x + t * width;
-      const int32_t token = model.tokens[t];
+      Quantizer<dithered> quantizer(model, t, 0);
       vi any{};  // The symbols come first, in a loop of their own, so that the states stay in registers.
-      for (int64_t i = 0; i < width; i += W) {
-        const vi entry = entries_of(E::load(p + i), classes_at(model.channels + i, token), model);
-        store(entries + i, entry);
-        any |= entry;
+      for (int64_t i = 0; i < width; i += kGroup) {
+        const Group noise = quantizer.next_noise();
+        TW_UNROLLED for (int k = 0; k < kVectors; ++k) {
+          const vi entry = quantizer.entries(model.table, i + k * W, E::load(p + i + k * W), noise.vectors[k]);
+          store(entries + i + k * W, entry);
+          any |= entry;
+        }
       }
       for (int64_t i = any_negative(any) ? width : 0; (i -= W) >= 0;)
         for (uint32_t lanes = signs_of(load<vi>(entries + i)); lanes;) {
           const int j = 31 - __builtin_clz(lanes);
           if (!streams.escape_count) return false;
-          streams.escapes[--streams.escape_count] = E::load(p + i)[j];
+          const Group noise = Quantizer<dithered>(model, t, i - i % kGroup).next_noise();
+          streams.escapes[--streams.escape_count] = quantizer.escape_values(E::load(p + i), noise.vectors[i % kGroup / W])[j];
           lanes ^= 1u << j;
         }
       for (int64_t i = width; (i -= kGroup) >= 0;) {
@@ -191,11 +260,13 @@ bool encode_as(const typename E::T* x, int64_t count, int64_t width, const Entro
 }
 
 inline bool encode(const Tokens& x, const EntropyModel& model, EntropyStreams& streams) {
-  return with_values(x, [&](auto e, const auto* p) { return encode_as<decltype(e)>(p, x.count, x.width, model, streams); });
+  return with_model(x, model, [&](auto e, const auto* p, auto dithered) {
+    return encode_as<decltype(e), decltype(dithered)::value>(p, x.count, x.width, model, streams);
+  });
 }
 
 // The blocks' words add up to word_count, are at least the states, and are followed by a group of padding.
-template <class E>
+template <class E, bool dithered>
 bool decode_as(const EntropyStreams& streams, const EntropyModel model, typename E::T* y, int64_t count, int64_t width) {
   const uint16_t* words = streams.words;
   int64_t escapes = 0;
@@ -208,16 +279,17 @@ bool decode_as(const EntropyStreams& streams, const EntropyModel model, typename
       if (any_negative(state < kLeastState)) return false;
     for (int64_t t = first; t < std::min(count, first + streams.block_tokens); ++t) {
       typename E::T* const p = y + t * width;
-      const int32_t token = model.tokens[t];
+      Quantizer<dithered> quantizer(model, t, 0);
       for (int64_t i = 0; i < width; i += kGroup) {
+        const Group noise = quantizer.next_noise();
         TW_UNROLLED for (int k = 0; k < kVectors; ++k) {
-          const vi classes = classes_at(model.channels + i + k * W, token);
+          const vi classes = quantizer.classes(i + k * W);
           const vi entry = gathered(model.table, (classes << kSlotBits) + (states[k] & (kSlots - 1)));
           const vi state = ((entry >> kSlotBits) & (kSlots - 1)) * (states[k] >> kSlotBits) + (entry & (kSlots - 1));
           const vi is_low = state < kLeastState, refilled = (state << 16) | pulled(words, is_low);
           states[k] = is_low ? refilled : state;
           const vi symbols = entry >> 24;
-          E::store(p + i + k * W, clamped(to_float(symbols) * model.factor, kLargest));
+          E::store(p + i + k * W, quantizer.values(symbols, noise.vectors[k]));
           if (__builtin_expect(any_negative(symbols == kEscape), 0))
             for (int j = 0; j < W; ++j) {
               if (symbols[j] != kEscape) continue;
@@ -236,7 +308,9 @@ bool decode_as(const EntropyStreams& streams, const EntropyModel model, typename
 }
 
 inline bool decode(const EntropyStreams& streams, const EntropyModel& model, const Tokens& y) {
-  return with_values(y, [&](auto e, auto* p) { return decode_as<decltype(e)>(streams, model, p, y.count, y.width); });
+  return with_model(y, model, [&](auto e, auto* p, auto dithered) {
+    return decode_as<decltype(e), decltype(dithered)::value>(streams, model, p, y.count, y.width);
+  });
 }
 
 }  // namespace entropy

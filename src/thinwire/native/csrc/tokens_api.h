@@ -14,17 +14,17 @@ TW_EXPORT void tw_entropy_magnitudes(const tw::Tokens* x, const float* factors, 
   levels().active->tokens().magnitudes(*x, factors, by_token, by_channel);
 }
 
-TW_EXPORT int64_t tw_entropy_cost(const tw::Tokens* x, const tw::EntropyModel* model, int64_t stride) {
+TW_EXPORT int64_t tw_entropy_cost(const tw::EntropyModel* model, const tw::Tokens* x, int64_t stride) {
   const tw::OrdinaryFloats scope;
   return levels().active->tokens().entropy_cost(*x, *model, stride);
 }
 
-TW_EXPORT int64_t tw_entropy_encode(const tw::Tokens* x, const tw::EntropyModel* model, tw::EntropyStreams* streams) {
+TW_EXPORT int64_t tw_entropy_encode(const tw::EntropyModel* model, const tw::Tokens* x, tw::EntropyStreams* streams) {
   const tw::OrdinaryFloats scope;
   return levels().active->tokens().entropy_encode(*x, *model, *streams);
 }
 
-TW_EXPORT int64_t tw_entropy_decode(const tw::EntropyStreams* streams, const tw::EntropyModel* model,
+TW_EXPORT int64_t tw_entropy_decode(const tw::EntropyModel* model, const tw::EntropyStreams* streams,
                                     const tw::Tokens* y) {
   const tw::OrdinaryFloats scope;
   return levels().active->tokens().entropy_decode(*streams, *model, *y);

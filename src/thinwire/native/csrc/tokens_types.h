@@ -15,10 +15,12 @@ struct Tokens {
 
 // The probability model of a message: a value's class is the sum of its token's and its channel's.
 struct EntropyModel {
+  float step, inverse;
+  int64_t seed;  // of the dither
   const int32_t* tokens;
   const int32_t* channels;
-  const int32_t* table;  // by class, and by symbol or slot
-  float factor;          // the step for decoding, else its inverse
+  const int32_t* table;                    // by class, and by symbol or slot
+  const float *steps, *inverses, *shares;  // of each token with dither, else null
 };
 
 // The coded words of blocks of `block_tokens` tokens, and the values that no symbol stands for.

@@ -56,8 +56,8 @@ class AQSGDConfig:
     def __post_init__(self) -> None:
         if self.weighted and not (self.predict_from == "token" and self.has_unit_gain):
             raise SpecError(
-                f"{self.name}: weighted needs by=token, and the codec entropy at every visit, as "
-                "in delta(entropy:2,first=entropy:4,by=token,weighted)"
+                f"{self.name}: weighted needs by=token, and the codec entropy without dither at "
+                "every visit, as in delta(entropy:2,first=entropy:4,by=token,weighted)"
             )
 
     def get_codec(self, kind: Kind) -> Codec:
@@ -80,7 +80,9 @@ class AQSGDConfig:
         which is therefore 1, unless the means harm that row.
         """
         has_means = self.predict_from == "mean" or self.weighted
-        return has_means and all(isinstance(coder, Entropy) for coder in self.codecs)
+        return has_means and all(
+            isinstance(coder, Entropy) and not coder.dither for coder in self.codecs
+        )
 
     @property
     def required_context(self) -> frozenset[str]:
