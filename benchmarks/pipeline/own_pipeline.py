@@ -30,7 +30,7 @@ from thinwire.app.config.config import DataConfig, ModelConfig
 from thinwire.app.tasks.gpt.model import build_stage
 from thinwire.app.tasks.gpt.text import VOCABULARY, load_text
 from thinwire.app.tools.bench.pipeline.shaped import python, shaped_hosts
-from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD
+from thinwire.pipeline.drop_in.budget import choose_specs
 
 RESULTS = Path(__file__).parents[1] / "results"
 MODULE = "benchmarks.pipeline.own_pipeline"
@@ -38,7 +38,7 @@ STEPS = 300
 BATCH = 16
 MICROBATCHES = 4
 MBIT = 40
-PLANS = {"default": (FORWARD, BACKWARD), "delta(int4)/int8": ("delta(int4)", "int8")}
+PLANS = {"default": choose_specs(1), "delta(int4)/int8": ("delta(int4)", "int8")}
 
 
 def load_rows(context: int) -> tuple[Tensor, Tensor]:

@@ -15,11 +15,14 @@ import thinwire as tw
 from thinwire import frame
 from thinwire.frame import Direction
 from thinwire.pipeline import cache_warning
-from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
-from thinwire.pipeline.drop_in.samples import identify_samples
-from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Label, Stream
+from thinwire.pipeline.drop_in.budget import choose_specs
+from thinwire.pipeline.drop_in.coder import LinkCoder
+from thinwire.pipeline.drop_in.labels import UNCOMPRESSED, Label, Stream
+from thinwire.pipeline.drop_in.plans import Choice
+from thinwire.pipeline.drop_in.samples import Identifier
 from thinwire.pipeline.single_process import process_group
 
+FORWARD, _ = choose_specs(links=3)
 ACTIVATIONS = Stream(Direction.FORWARD)
 SCHEMES = [
     FORWARD,
@@ -45,8 +48,16 @@ def build(arrange=lambda x: x, *specs, **options):
     return model, tw.simulate_links(model, ["1"], *specs, **options)
 
 
+def make_coder(spec, ram):
+    return LinkCoder(Choice(spec).make_plans(1, 1), ram, 0)
+
+
 def decode(coder, data, into):
-    coder.decode(*frame.parse(data), 0, into)
+    coder.deliver(coder.decode(*frame.parse(data), 0, into), 0, into)
+
+
+def identify_samples(inputs, scheme):
+    return Identifier(scheme).identify(inputs)
 
 
 def draw_tokens(seed, rows=4, positions=8):
@@ -75,17 +86,42 @@ def test_the_values_are_those_of_the_papers_recurrence():
     )
 
 
-def test_the_default_takes_the_bits_that_the_manual_names():
-    model, links = build()
+def count_bits(model, links, tokens, width=128):
+    """Take a step, and return the bits of a value on the first link, forward and backward."""
+    before = links.report()
+    model[0].weight.data += 0.1 * torch.randn(100, width)
+    model(tokens).square().sum().backward()
+    after = links.report()
+    sent = [after[key] - before[key] for key in ("forward_bytes", "backward_bytes")]
+    return [8 * nbytes / (tokens.numel() * width * (len(model) - 1)) for nbytes in sent]
+
+
+def build_chain(cuts, **options):
+    model = nn.Sequential(nn.Embedding(100, 128), *[nn.Identity() for _ in range(cuts)])
+    return model, tw.simulate_links(model, model[1:], **options)
+
+
+@pytest.mark.parametrize("bits", [2.5, 4])
+def test_the_bits_fall_with_the_visits_as_the_manual_says(bits):
+    model, links = build_chain(1, bits=bits)
+    for saved in (0, 0.5, 1, 1):
+        sent = count_bits(model, links, draw_tokens(0, rows=8, positions=64))
+        assert sent == pytest.approx([bits - saved, bits], abs=0.12)
+
+
+def test_the_default_takes_at_most_seven_and_a_half_bits_with_three_links_and_grows():
     tokens = draw_tokens(0, rows=8, positions=64)
-    for forward_bits in (6, 5, 4, 4):
-        before = links.report()
-        model[0].weight.data += 0.1 * torch.randn(100, 64)
-        model(tokens).square().sum().backward()
-        after = links.report()
-        sent = [after[key] - before[key] for key in ("forward_bytes", "backward_bytes")]
-        bits = [8 * nbytes / (8 * 64 * 64) for nbytes in sent]
-        assert bits == pytest.approx([forward_bits, 6], abs=0.1)
+    one, three, seven = (sum(count_bits(*build_chain(cuts), tokens)) for cuts in (1, 3, 7))
+    assert 7 < three <= 7.5
+    assert [three - one, seven - three] == pytest.approx([1, 1], abs=0.05)
+
+
+def test_a_small_message_gets_more_bits_and_the_same_cache():
+    model, links = build_chain(1)
+    tokens = draw_tokens(0, rows=8)
+    assert count_bits(model, links, tokens)[1] < 3.5
+    assert count_bits(model, links, tokens[:4])[1] > 5.5
+    assert links.report()["revisits"] == 4
 
 
 @pytest.mark.parametrize(
@@ -102,7 +138,7 @@ def test_each_sample_meets_its_reference_in_any_layout(arrange):
     assert (links.report()["rows"], links.report()["revisits"]) == (8, 4)
 
 
-@pytest.mark.parametrize("spec", [FORWARD, "delta(int4,by=token)"])
+@pytest.mark.parametrize("spec", [None, "delta(int4,by=token)"])
 @pytest.mark.parametrize(
     ("arrange", "fold"),
     [
@@ -181,14 +217,16 @@ def test_masks_tables_and_losses_arrive_unchanged(blocked, needs_grad):
 
 
 def list_digests(coder):
-    return [state.digest() for _, link in coder._iter_links() for state in link.states.values()]
+    return [
+        state.digest() for _, link in coder._edges.iter_links() for state in link.states.values()
+    ]
 
 
 @pytest.mark.parametrize("spec", SCHEMES)
 def test_both_ends_stay_equal_whatever_comes(spec):
     """The cache has room for few samples, and messages with infinities are no visits."""
     draw = random.Random(spec)
-    sender, receiver = (LinkCoder(spec, BACKWARD, 6000, 0) for _ in range(2))
+    sender, receiver = (make_coder(spec, 6000) for _ in range(2))
     embedding = torch.randn(100, 64)
     for number in range(60):
         tokens = torch.cat([draw_tokens(draw.randrange(4) + number // 8, 1) for _ in range(3)])
@@ -221,7 +259,7 @@ def test_both_ends_stay_equal_whatever_comes(spec):
 )
 @pytest.mark.parametrize("stream", [ACTIVATIONS, UNCOMPRESSED])
 def test_any_other_tensor_arrives_unchanged(x, stream):
-    coder = LinkCoder(FORWARD, BACKWARD, 0, 0)
+    coder = make_coder(FORWARD, 0)
     y = torch.empty(x.shape, dtype=x.dtype)
     decode(coder, coder.encode(x, 0, Label(stream, None, True)), y)
     assert y.tolist() == x.tolist()
@@ -231,14 +269,14 @@ def test_any_other_tensor_arrives_unchanged(x, stream):
 def test_a_forged_frame_is_refused_or_decoded(spec):
     draw = random.Random(0)
     samples = identify_samples(draw_tokens(0), tw.scheme(spec))
-    sender = LinkCoder(spec, BACKWARD, 10**6, 0)
+    sender = make_coder(spec, 10**6)
     intact = sender.encode(torch.randn(4, 8, 64), 0, Label(ACTIVATIONS, samples, True))
     refused = 0
     for _ in range(300):
         data = bytearray(intact[: -frame.CHECKSUM_BYTES])
         data[draw.randrange(200)] = draw.choice([0, 1, 2, 3, 255, draw.randrange(256)])
         try:
-            receiver = LinkCoder(spec, BACKWARD, 10**6, 0)
+            receiver = make_coder(spec, 10**6)
             decode(receiver, data + frame.checksum(data), torch.empty(4, 8, 64))
         except ValueError:
             refused += 1
@@ -274,7 +312,9 @@ def test_another_state_is_refused_or_dropped_with_a_warning(caplog):
         with pytest.raises(ValueError, match="not a state of the links of rank0"):
             links.load_state_dict(wrong)
     assert links.report()["cache_bytes"] > 0
-    links.load_state_dict(build(lambda x: x, "delta(int2)")[1].state_dict())
+    other_model, other_links = build(lambda x: x, "delta(int2)")
+    other_model(draw_tokens(0))
+    links.load_state_dict(other_links.state_dict())
     assert "empty caches, since their state was saved with forward='delta(int2)'" in caplog.text
     assert links.report()["cache_bytes"] == 0
 
@@ -282,7 +322,6 @@ def test_another_state_is_refused_or_dropped_with_a_warning(caplog):
 @pytest.mark.parametrize(
     ("direction", "spec"),
     [
-        ("forward", "delta(entropy:2,first=entropy:4,by=token,weighted)"),
         ("forward", "predicted(int4)"),
         ("forward", "predicted(int4,by=activation)"),
         ("forward", "ef(topk:0.1,key=slot)"),

@@ -93,11 +93,11 @@ def train(rank, world, options, steps, state=None):
     return digests, links.report(), links.state_dict()
 
 
-def resume(pool, case, state):
+def resume(pool, options, state):
     """Return for each rank what arrives after it has loaded ``state``, and what it then sends."""
     return [
         {"arrived": digests, "sent_bytes": report["sent_bytes"], "revisits": report["revisits"]}
-        for digests, report, _ in pool.run(train, CASES[case], STEPS_AFTER, state)
+        for digests, report, _ in pool.run(train, options, STEPS_AFTER, state)
     ]
 
 
@@ -140,7 +140,7 @@ def main(out):
             state = {}
             for _, _, state_of_rank in pool.run(train, options, STEPS_BEFORE):
                 state |= state_of_rank
-            stored = {"state": to_json(state, tensors), "resumed": resume(pool, case, state)}
+            stored = {"state": to_json(state, tensors), "resumed": resume(pool, options, state)}
             metadata[case] = json.dumps(stored)
     save_file(tensors, out, metadata)
 

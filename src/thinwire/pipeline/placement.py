@@ -29,14 +29,18 @@ def check_coding(coding: str) -> None:
         raise ValueError(f"coding={coding!r} is neither {HOST!r} nor {DEVICE!r}")
 
 
+def sends_directly(group: dist.ProcessGroup | None, kind: str) -> bool:
+    """Return whether a process group sends the tensors of a kind of accelerator as they are."""
+    return any(f"{kind}:" in b and b in dist.get_backend_config(group) for b in _DIRECT)
+
+
 def describe(stages: Sequence[PipelineStage]) -> dict[str, Any]:
     """Describe this rank for the ``Placement`` of the other ranks, as JSON values."""
     kind = stages[0].device.type
-    direct = any(f"{kind}:" in b and b in dist.get_backend_config(stages[0].group) for b in _DIRECT)
     return {
         "torch": torch.__version__.partition("+")[0],
         "device": kind,
-        "carried": kind == "cpu" or direct,
+        "carried": kind == "cpu" or sends_directly(stages[0].group, kind),
         "edges": sorted(edge for stage in stages for edge in stage.edge_groups),
     }
 

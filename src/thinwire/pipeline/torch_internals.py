@@ -227,10 +227,10 @@ def list_sent_outputs(of: Any) -> list[int]:
     return [index for index, stages in receivers for one in stages if one is not None]
 
 
-def list_received_inputs(of: Any) -> list[int]:
-    """Return the index of the input that each of a stage's ``get_fwd_recv_ops`` receives."""
-    inputs = enumerate(of.args_recv_info[0])
-    return [index for index, one in inputs if not one.is_root_arg and one.tensor_meta is not None]
+def list_received_inputs(of: Any) -> dict[int, int]:
+    """Return the stage that sends each input of a stage's ``get_fwd_recv_ops``, by its index."""
+    inputs = {index: one for index, one in enumerate(of.args_recv_info[0]) if not one.is_root_arg}
+    return {index: one.source for index, one in inputs.items() if one.tensor_meta is not None}
 
 
 def list_answered_inputs(of: Any) -> list[int]:

@@ -179,7 +179,7 @@ class ValueReceiver(_ValueEnd, Receiver):
         coder, name = (RAW, str(RAW)) if self.dense else (self._codec, self._name)
         if section.codec != name:
             raise FrameError(f"coded as {section.codec!r}, this end expects {coder}")
-        y = coder.decode(section.payload, shape, section.dtype, rows, visit.valid)
+        y = coder.decode(section.payload, shape, section.dtype, rows, visit.valid, self.out)
         self.note_support(coder, section, microbatch, visit)
         self._keep(microbatch, y)
         return y

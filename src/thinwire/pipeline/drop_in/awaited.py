@@ -17,7 +17,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from thinwire.frame import Direction
 from thinwire.pipeline.drop_in.evidence import compute_checksum, iter_live_tensors
-from thinwire.pipeline.drop_in.stream import Arrival, Flag
+from thinwire.pipeline.drop_in.labels import Arrival, Flag
 from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
 from thinwire.pipeline.tensors import is_compressible
 
@@ -87,7 +87,7 @@ class AwaitedGradients:
         both = [*self._awaited[peer, False], *self._awaited[peer, True]]
         computed = [one for one in both if one.checksum is not None]
         self._has_seen_autograd |= bool(computed)
-        fitting = [one for one in computed if one.arrival.shape.numel() == x.numel()]
+        fitting = [one for one in computed if one.arrival.size == x.numel()]
         if not (fitting and is_compressible(x)):
             return None
         # A buffer that is used again may have accumulated, so its last message counts.

@@ -17,8 +17,9 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from thinwire.data_parallel.synchronize import local
-from thinwire.pipeline.drop_in.samples import Samples, looks_like_mask
-from thinwire.pipeline.drop_in.stream import Arrival
+from thinwire.pipeline.drop_in.labels import Arrival
+from thinwire.pipeline.drop_in.layout import looks_like_mask
+from thinwire.pipeline.drop_in.samples import Samples
 from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
 from thinwire.pipeline.tensors import is_compressible, is_mask
 from thinwire.utils._torch_internals import TorchDispatchMode, list_tensors

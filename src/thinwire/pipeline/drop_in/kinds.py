@@ -16,8 +16,9 @@ from torch import Tensor
 from thinwire.frame import Direction
 from thinwire.pipeline.drop_in.awaited import AwaitedGradients
 from thinwire.pipeline.drop_in.evidence import Origins, find_original
-from thinwire.pipeline.drop_in.samples import Samples, looks_like_mask
-from thinwire.pipeline.drop_in.stream import Arrival, Flag, Label, Stream
+from thinwire.pipeline.drop_in.labels import Arrival, Flag, Label, Stream
+from thinwire.pipeline.drop_in.layout import looks_like_mask
+from thinwire.pipeline.drop_in.samples import Samples
 from thinwire.pipeline.drop_in.warnings import Warnings
 from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
 from thinwire.pipeline.tensors import is_compressible
@@ -111,7 +112,7 @@ class Labeller:
         before = self._microbatch
         if not arrival.is_part_of_microbatch or arrival.stream.number or arrival is before.arrival:
             return
-        self._input_sizes.append(arrival.shape.numel())
+        self._input_sizes.append(arrival.size)
         if before.is_seen and not before.floats:
             return
         self.resume_microbatch(peer, arrival, is_seen=False)

@@ -2,77 +2,52 @@
 
 from __future__ import annotations
 
-import collections
-import contextlib
-import dataclasses
 import functools
-import threading
 import typing
-import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from thinwire.data_parallel.reducer import connect
 from thinwire.frame import Direction
-from thinwire.network import Transport, TransportError
-from thinwire.pipeline.assembly import group_ranks
-from thinwire.pipeline.control import Control
-from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
+from thinwire.network import Transport
+from thinwire.pipeline import placement
+from thinwire.pipeline.drop_in.endpoint import Endpoint, Receive, Stages
 from thinwire.pipeline.drop_in.kinds import Labeller, TensorKind
-from thinwire.pipeline.drop_in.mailbox import Lane, Mailbox
-from thinwire.pipeline.drop_in.samples import identify_samples
-from thinwire.pipeline.drop_in.stream import Arrival, Label
+from thinwire.pipeline.drop_in.labels import Flag, Label
+from thinwire.pipeline.drop_in.lessons import MAX_LESSONS
+from thinwire.pipeline.drop_in.mailbox import Lane
+from thinwire.pipeline.drop_in.plans import Choice
+from thinwire.pipeline.drop_in.samples import Samples
+from thinwire.pipeline.plan import Plan
 from thinwire.pipeline.references import RAM
 from thinwire.pipeline.tensors import compute_on_host
-from thinwire.schemes import scheme
-from thinwire.utils import devices
-from thinwire.utils._torch_internals import get_group_timeout
-from thinwire.utils.compatibility import Internal, internal
-from thinwire.utils.errors import LinkError, SpecError, get_reason
-
-#: The version of the messages. Ranks with different ones would wait for each other.
-_PROTOCOL = 2
-_DRAIN_SECONDS = 1.0
-
-
-@dataclasses.dataclass(eq=False)
-class Receive:
-    """A receive that was started. ``arrival`` is set when it is complete."""
-
-    into: Tensor
-    peer: int
-    lane: Lane
-    arrival: Arrival | None = None
-
-
-@dataclasses.dataclass
-class _Queue:
-    """The receives from one peer in one lane that are not complete yet, the oldest first."""
-
-    receives: collections.deque[Receive] = dataclasses.field(default_factory=collections.deque)
-    #: DualPipeV may run a forward and a backward pass in two threads.
-    lock: threading.Lock = dataclasses.field(default_factory=threading.Lock)
+from thinwire.utils.compatibility import Internal
 
 
 class _Work:
-    """The result of ``isend`` and ``irecv``."""
+    """The result of ``isend`` and ``irecv``.
 
-    def __init__(self, finish: Callable[[], None]) -> None:
-        self._finish: Callable[[], None] | None = finish
+    If torch carries the tensor, ``operation`` does that, and ``steps`` has a wait for it.
+    """
+
+    def __init__(self, finish: Callable[[], None], operation: dist.P2POp | None = None) -> None:
+        self.steps: list[Callable[[], object]] = [finish]
+        self.operation = operation
 
     def wait(self) -> bool:
         """Block until the operation is complete."""
-        if self._finish is not None:
-            self._finish()
-            self._finish = None
+        while self.steps:
+            self.steps[0]()
+            del self.steps[0]
+        self.operation = None
         return True
 
 
-class Links(LinkCoder):
+class Links(Endpoint):
     """Compressed versions of ``send`` and ``recv``, for a pipeline with a loop of your own.
 
     Creating it is collective: all ranks of ``group`` must do so, with the same arguments. As in
@@ -92,9 +67,10 @@ class Links(LinkCoder):
 
     Args:
         group: The process group of the pipeline. Default: the default process group.
-        forward: The scheme of the activations. The default is AQ-SGD in 6 bits a value at a
-            sample's first visit, 5 at its second, and 4 afterwards.
-        backward: The codec of their gradients. The default takes 6 bits a value.
+        forward: The scheme of the activations, or a ``Plan``, as in ``compress_pipeline``. Edge
+            ``i`` of a plan lies between the group's ranks ``i`` and ``i + 1``.
+        backward: The codec of their gradients.
+        bits: The bits of a value in both directions, as in ``compress_pipeline``.
         ram: The limit in bytes of the cache that each end of a link keeps for each activation.
             Samples that do not fit into it are sent as in a first visit.
         seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
@@ -126,79 +102,54 @@ class Links(LinkCoder):
     def __init__(
         self,
         group: dist.ProcessGroup | None = None,
-        forward: str = FORWARD,
-        backward: str = BACKWARD,
+        forward: str | Plan | None = None,
+        backward: str | None = None,
         *,
+        bits: float | None = None,
         ram: int = RAM,
         seed: int = 0,
         deadline: float | timedelta | None = None,
         transport: Transport | None = None,
-        settings: Internal[Mapping[str, Any] | None] = None,
+        stages: Internal[Stages | None] = None,
     ) -> None:
-        if isinstance(deadline, timedelta):
-            deadline = deadline.total_seconds()
-        self._deadline = get_group_timeout(group) if deadline is None else deadline
-        advice = "all ranks of a pipeline must call compress_pipeline, or create Links"
-        with compute_on_host():
-            self._transport = connect(group, transport, self._deadline, advice)
-        self._ranks: Sequence[int] = range(self._transport.size)
-        if dist.is_initialized():
-            self._ranks = group_ranks(group)
-        self._rank = self._ranks[self._transport.address]
-        # They are compared before they are checked, so that no rank fails alone.
-        specs = {"forward": _normalize_spec(forward), "backward": _normalize_spec(backward)}
-        settings = {"protocol": _PROTOCOL, "num_stages": len(self._ranks), **(settings or {})}
-        self._compare_settings({**specs, "ram": ram, "seed": seed, **settings})
-        layout = f"{settings['num_stages']} stages on the ranks {list(self._ranks)}"
-        super().__init__(forward, backward, ram, seed, layout, self._transport.bytes_a_message)
-        self._mailbox = Mailbox(self._transport, self._deadline)
-        # A thread that is still waiting in gloo when Python exits would abort the process.
-        self._stop = weakref.finalize(self, self._mailbox.stop)
-        self._queues: dict[tuple[int, Lane], _Queue] = collections.defaultdict(_Queue)
-        self._failure: str | None = None
+        choice = Choice(forward, backward, bits)
+        super().__init__(group, choice, ram, seed, deadline, transport, stages)
+        self._group = group
+        self._has_schedule = stages is not None
         self._labeller = Labeller(self._transport.address, self.origins, self.warnings)
         #: The group that the caller has named, by the function and the global rank of the peer.
         self._groups: dict[tuple[str, int], dist.ProcessGroup] = {}
+        #: The micro-batch of the latest activation in training.
+        self._latest: Samples | None = None
 
-    def _compare_settings(self, settings: Mapping[str, Any]) -> None:
-        names = [f"rank {rank}" for rank in self._ranks]
-        control = Control(self._transport, self._transport.address, range(len(names)), names)
-        control.deadline = self._deadline
-        with compute_on_host():
-            by_rank = control.gather_setup({name: repr(x) for name, x in settings.items()})
-        # A rank that fails below must not take its answer with it.
-        with contextlib.suppress(TransportError):
-            self._transport.flush(self._deadline)
-        for name, other in zip(names, by_rank, strict=True):
-            for key in sorted(other.keys() | by_rank[0].keys()):
-                if other.get(key) != by_rank[0].get(key):
-                    raise ValueError(
-                        f"{name} has {key}={other.get(key)}, and {names[0]} has "
-                        f"{key}={by_rank[0].get(key)}: all ranks need the same"
-                    )
-
-    # The stand-ins, which find out what a tensor is.
-
-    def see(self, inputs: Any) -> None:
+    def see(self, inputs: Any, lengths: Tensor | Sequence[int] | None = None) -> None:
         """Name the micro-batch whose activations are sent next.
 
-        The first stage calls this for each micro-batch. A later stage need only do so if it has
-        completed the receive of another micro-batch in between.
+        The first stage of a loop calls this for each micro-batch. A later stage need only do so if
+        it has completed the receive of another micro-batch in between. With a schedule, it is only
+        needed for ``lengths``, and is called with the whole batch before the step.
 
         Args:
             inputs: On the first stage, the model's input, of shape [rows, ...], or a tuple, list or
                 dictionary of such tensors. The hash of a row is its sample's id, and reaches the
-                later stages with the activations. On these, the tensor that was given to ``recv``.
+                later stages with the activations. It leaves out the padding if an attention mask
+                is among the inputs. On later stages, the tensor that was given to ``recv``.
+            lengths: The number of tokens in each row, which may be padded at the right or at the
+                left. The activations of the padding and their gradients are then not sent on any
+                link, and arrive as zeros. No loss and no other position may depend on them.
 
         Raises:
-            ValueError: If the scheme predicts from tokens, and the input is a float tensor.
+            ValueError: If ``lengths`` don't suit the input, or if the scheme needs tokens and the
+                input is a float tensor.
         """
         origin = self.origins.find(inputs)
         if origin is not None and origin[1].is_part_of_microbatch:
             self._labeller.resume_microbatch(*origin)
             return
         with self.broadcast_errors(), compute_on_host():
-            self._labeller.begin_microbatch(identify_samples(inputs, self.forward_scheme))
+            self.identifier.set_lengths(inputs, lengths)
+            if not self._has_schedule:
+                self._labeller.begin_microbatch(self.identifier.identify(inputs))
 
     def isend(
         self,
@@ -209,7 +160,7 @@ class Links(LinkCoder):
         *,
         kind: TensorKind | None = None,
     ) -> _Work:
-        """Compress a tensor, and start to send it. The tensor may be changed at once.
+        """Start to compress and send a tensor. The tensor may be changed at once.
 
         Args:
             tensor: The tensor to send.
@@ -225,13 +176,7 @@ class Links(LinkCoder):
             An object whose ``wait()`` blocks until this message has left the process. It then
             arrives even if the process ends.
         """
-        with self.broadcast_errors():
-            self._check_matching("to", dst, group, tag)
-            if kind is not None and kind not in typing.get_args(TensorKind):
-                raise ValueError(f"kind={kind!r} is not one of {typing.get_args(TensorKind)}")
-            label = self._labeller.label(tensor, self._find_peer(dst), kind)
-        number = self.start_send(tensor, dst, label)
-        return _Work(functools.partial(self._finish_send, dst, number))
+        return self._start_alone(self._prepare_send(tensor, dst, group, tag, kind))
 
     def irecv(
         self, tensor: Tensor, src: int, group: dist.ProcessGroup | None = None, tag: int = 0
@@ -247,22 +192,7 @@ class Links(LinkCoder):
         Returns:
             An object whose ``wait()`` blocks until ``tensor`` is filled.
         """
-        with self.broadcast_errors():
-            self._check_matching("from", src, group, tag)
-        receive = self.start_receive(tensor, src, Lane.MAIN)
-
-        def finish() -> None:
-            completed = self._complete_receives(receive)
-            for one, arrival in completed:
-                self._labeller.gradients.add(one.into, one.peer, arrival)
-            assert receive.arrival is not None
-            if receive.arrival.stream.direction != Direction.BACKWARD:
-                # The caller may wait only for the last tensor of a micro-batch.
-                for _, earlier in completed:
-                    self._labeller.follow_arrival(receive.peer, earlier)
-                self._labeller.follow_arrival(receive.peer, receive.arrival)
-
-        return _Work(finish)
+        return self._start_alone(self._prepare_receive(tensor, src, group, tag))
 
     def send(
         self,
@@ -308,16 +238,79 @@ class Links(LinkCoder):
         """
         works = []
         for op in p2p_op_list:
-            start = self.isend if op.op is dist.isend else self.irecv
-            works.append(start(op.tensor, op.peer, op.group, op.tag))
+            prepare = self._prepare_send if op.op is dist.isend else self._prepare_receive
+            works.append(prepare(op.tensor, op.peer, op.group, op.tag))
+        operations = [work.operation for work in works if work.operation is not None]
+        # NCCL has one handle for a whole batch, and other backends one for each operation.
+        handles = dist.batch_isend_irecv(operations) if operations else []
+        for number, work in enumerate(work for work in works if work.operation is not None):
+            own = [handles[number]] if len(handles) == len(operations) else handles
+            work.steps[:0] = [handle.wait for handle in own]
         return works
 
-    def close(self) -> None:
-        """Let the last messages leave, and release the transport. The links end with it."""
-        self._failure = self._failure or "they were closed"
-        self._stop()
-        self._queues.clear()
-        self._transport.close()
+    def _start_alone(self, work: _Work) -> _Work:
+        """Start torch's part of an operation, if it has one."""
+        if (op := work.operation) is not None:
+            work.steps.insert(0, op.op(op.tensor, op.peer, op.group).wait)
+        return work
+
+    def _prepare_send(
+        self,
+        tensor: Tensor,
+        dst: int,
+        group: dist.ProcessGroup | None,
+        tag: int,
+        kind: TensorKind | None = None,
+    ) -> _Work:
+        with self.broadcast_errors():
+            self._check_matching("to", dst, group, tag)
+            if kind is not None and kind not in typing.get_args(TensorKind):
+                raise ValueError(f"kind={kind!r} is not one of {typing.get_args(TensorKind)}")
+            label = self._labeller.label(tensor, self._find_peer(dst), kind)
+            self._follow_steps(label)
+        operation = None
+        if self._suits_torch(tensor, dst):
+            label = label.add_flags(Flag.ANNOUNCED)
+            copy = tensor.detach().clone(memory_format=torch.contiguous_format)
+            operation = dist.P2POp(dist.isend, copy, dst, self._group)
+        send = self.start_send(tensor, dst, label)
+        return _Work(functools.partial(self.finish_send, send), operation)
+
+    def _prepare_receive(
+        self, tensor: Tensor, src: int, group: dist.ProcessGroup | None, tag: int
+    ) -> _Work:
+        with self.broadcast_errors():
+            self._check_matching("from", src, group, tag)
+            suits_torch = self._suits_torch(tensor, src)
+        receive = self.start_receive(tensor, src, Lane.MAIN, suits_torch)
+        work = _Work(functools.partial(self._follow_receive, receive))
+        if suits_torch:
+            dense = tensor.data.contiguous()
+            work.operation = dist.P2POp(dist.irecv, dense, src, self._group)
+            work.steps.insert(0, functools.partial(tensor.data.copy_, dense))  # if it is a copy
+        return work
+
+    def _suits_torch(self, tensor: Tensor, rank: int) -> bool:
+        """Return whether torch carries a tensor. Over gloo, the links do that just as fast."""
+        is_spared = self._find_peer(rank) in self._edges.spared and dist.is_initialized()
+        return is_spared and placement.sends_directly(self._group, tensor.device.type)
+
+    def _follow_receive(self, receive: Receive) -> None:
+        completed = self._complete_receives(receive)
+        for one, arrival in completed:
+            self._labeller.gradients.add(one.into, one.peer, arrival)
+        assert receive.arrival is not None
+        if receive.arrival.stream.direction != Direction.BACKWARD:
+            # The caller may wait only for the last tensor of a micro-batch, or for that one first.
+            for arrival in [arrival for _, arrival in completed] or [receive.arrival]:
+                self._labeller.follow_arrival(receive.peer, arrival)
+
+    def _follow_steps(self, label: Label) -> None:
+        """End a step before an activation if the gradient of the one before it has come back."""
+        if label.stream.direction == Direction.FORWARD and label.is_training:
+            if self._lessons.has_samples(self._latest) or self._lessons.backlog >= MAX_LESSONS:
+                self.end_step()
+            self._latest = label.samples
 
     def _check_matching(
         self, direction: str, rank: int, group: dist.ProcessGroup | None, tag: int
@@ -330,109 +323,3 @@ class Links(LinkCoder):
                 f"tw.Links matches messages by their order, but those {direction} rank {rank} name "
                 "different groups; if both ranks have them in the same order, name only one"
             )
-
-    # Sending and receiving.
-
-    @internal
-    def start_send(self, x: Tensor, dst: int, label: Label) -> int:
-        """Start to send a tensor, and return the number of its message."""
-        with self.broadcast_errors(f"to rank {dst}"):
-            peer = self._find_peer(dst)
-            return self._mailbox.send(peer, self.encode(x, peer, label))
-
-    def _finish_send(self, dst: int, number: int | None) -> None:
-        with self.broadcast_errors(f"to rank {dst}"):
-            self._mailbox.wait_until_sent(self._find_peer(dst), number)
-
-    @internal
-    def flush(self) -> None:
-        """Wait until all messages have left this process."""
-        for peer in self._mailbox.list_peers():
-            self._finish_send(self._ranks[peer], None)
-
-    @internal
-    def start_receive(self, into: Tensor, src: int, lane: Lane) -> Receive:
-        """Take a place in the order of the messages from ``src``."""
-        with self.broadcast_errors():
-            receive = Receive(into, self._find_peer(src), lane)
-        self._queues[receive.peer, lane].receives.append(receive)
-        self._mailbox.expect(receive.peer, lane)
-        return receive
-
-    @internal
-    def finish_receive(self, receive: Receive) -> Arrival:
-        """Complete a receive and all that are ahead of it."""
-        self._complete_receives(receive)
-        assert receive.arrival is not None
-        return receive.arrival
-
-    def _complete_receives(self, last: Receive) -> list[tuple[Receive, Arrival]]:
-        """Complete the receives up to ``last``, and return those that were not complete yet."""
-        queue = self._queues[last.peer, last.lane]
-        completed = []
-        with self.broadcast_errors(f"from rank {self._ranks[last.peer]}"), queue.lock:
-            while last.arrival is None:
-                first = queue.receives.popleft()
-                place, sections, _ = self._mailbox.take(first.peer, first.lane)
-                try:
-                    first.arrival = self.decode(place, sections, first.peer, first.into)
-                except ValueError as error:
-                    raise TransportError(str(error)) from error
-                completed.append((first, first.arrival))
-        return completed
-
-    @internal
-    def meet(self, peer: int) -> None:
-        """Wait until the rank at this place in the group calls this too, or any rank has failed."""
-        with self.broadcast_errors(f"from rank {self._ranks[peer]}"):
-            self._mailbox.send(peer, b"")
-            self._mailbox.expect(peer, Lane.MEETING)
-            self._mailbox.take(peer, Lane.MEETING)
-
-    @internal
-    def meet_all(self) -> None:
-        """Wait until all ranks call this, or one has failed. Only neighbours need a connection."""
-        place = self._transport.address
-        for peer in (place - 1, place + 1, place + 1, place - 1):
-            if 0 <= peer < len(self._ranks):
-                self.meet(peer)
-
-    def _find_peer(self, rank: int) -> int:
-        """Return the transport's address of a global rank."""
-        if rank == self._rank or rank not in self._ranks:
-            others = [other for other in self._ranks if other != self._rank]
-            raise ValueError(
-                f"rank {self._rank} has links to the global ranks {others}, not {rank}"
-            )
-        return self._ranks.index(rank)
-
-    @contextlib.contextmanager
-    @internal
-    def broadcast_errors(self, direction: str = "") -> Iterator[None]:
-        """Tell the other ranks of an exception inside the block. The links end with it."""
-        if self._failure is not None:
-            raise LinkError(f"the links of rank {self._rank} have ended: {self._failure}")
-        try:
-            devices.refuse_graph_capture()
-            self._mailbox.check()
-            try:
-                yield
-            except TransportError as error:
-                raise LinkError(
-                    f"rank {self._rank}: a message {direction} failed: {error}"
-                ) from error
-        except BaseException as error:
-            if self._failure is None:
-                kind, self._failure = get_reason(error, self._rank)
-                with compute_on_host():
-                    self._mailbox.abort(kind, self._failure)
-                self._transport.drain(_DRAIN_SECONDS)
-            raise
-
-
-def _normalize_spec(spec: str) -> str:
-    """Return the spelling of a spec that all of its spellings have, if it is valid."""
-    try:
-        return str(scheme(str(spec)))
-    except SpecError:
-        return str(spec)

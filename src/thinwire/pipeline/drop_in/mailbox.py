@@ -12,7 +12,6 @@ import collections
 import contextlib
 import dataclasses
 import enum
-import os
 import queue
 import sys
 import threading
@@ -22,7 +21,7 @@ from typing import NamedTuple
 from thinwire import frame
 from thinwire.frame import Place, Section
 from thinwire.network.transport import FOREVER, Transport, TransportError
-from thinwire.pipeline.drop_in.stream import Flag, read_place
+from thinwire.pipeline.drop_in.labels import Flag, read_place
 from thinwire.utils.errors import PeerAborted
 
 #: ``Control`` has the channels below these.
@@ -68,7 +67,9 @@ class _Peer:
     Attributes:
         queued: The number of pieces that were put into ``outgoing``.
         sent: The number of those that have left this process.
-        asked: For each lane, the number of frames that are expected and have not been taken.
+        frames: For each lane, those that have arrived and have not been taken.
+        asked: For each lane, the number of frames that were expected so far.
+        arrived: The same for those that have arrived.
         held_bytes: The bytes that have arrived, and have not been taken.
         loss: The peer's abort, or else why the connection has ended, as it also does when the peer
             has finished.
@@ -81,10 +82,11 @@ class _Peer:
     queued: int = 0
     sent: int = 0
     send_error: Exception | None = None
-    arrived: dict[Lane, collections.deque[Frame]] = dataclasses.field(
+    frames: dict[Lane, collections.deque[Frame]] = dataclasses.field(
         default_factory=lambda: {lane: collections.deque() for lane in Lane}
     )
     asked: dict[Lane, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(Lane, 0))
+    arrived: dict[Lane, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(Lane, 0))
     held_bytes: int = 0
     receive_error: Exception | None = None
     loss: Exception | None = None
@@ -92,7 +94,7 @@ class _Peer:
     @property
     def may_send(self) -> bool:
         """Whether another piece is accepted from this peer."""
-        is_awaited = any(self.asked[lane] > len(self.arrived[lane]) for lane in Lane)
+        is_awaited = any(self.asked[lane] > self.arrived[lane] for lane in Lane)
         return is_awaited or self.held_bytes < _UNASKED_BYTES
 
 
@@ -111,7 +113,7 @@ class Mailbox:
         self._changed = threading.Condition()
         self._abort: PeerAborted | None = None
         self._has_ended = False
-        self._process = os.getpid()
+        self._error: Exception | None = None
 
     def send(self, address: int, data: bytes) -> int:
         """Start to send a frame, and return the number to pass to ``wait_until_sent``."""
@@ -119,41 +121,68 @@ class Mailbox:
         with self._changed:
             peer = self._connect(address)
             _raise_abort(peer.loss)
+            self._raise_own_error()  # This frame would be taken for the one that is missing.
             for start in range(0, len(view) + 1, _PIECE_BYTES):
                 peer.outgoing.put(view[start : start + _PIECE_BYTES])
                 peer.queued += 1
             return peer.queued
 
-    def wait_until_sent(self, address: int, number: int | None = None) -> None:
-        """Wait until a frame will arrive even if this process ends. By default, all frames."""
+    def wait_until_sent(self, address: int, number: int) -> None:
+        """Wait until a frame will arrive even if this process ends."""
         peer = self._peers[address]
-        last = peer.queued if number is None else number
-        self._wait(peer, lambda: peer.sent >= last, lambda: peer.send_error, "it was not taken")
+        self._wait(peer, lambda: peer.sent >= number, lambda: peer.send_error, "it was not taken")
 
-    def list_peers(self) -> list[int]:
-        """Return the addresses with which there has been traffic."""
-        return list(self._peers)
-
-    def expect(self, address: int, lane: Lane) -> None:
-        """Let one more frame of a lane arrive, also while nobody waits for it."""
+    def expect(self, address: int, lane: Lane) -> int:
+        """Let one more frame of a lane arrive, and return its number for ``wait_until_arrived``."""
         with self._changed:
-            self._connect(address).asked[lane] += 1
+            peer = self._connect(address)
+            peer.asked[lane] += 1
             self._changed.notify_all()
+            return peer.asked[lane]
+
+    def wait_until_arrived(self, address: int, lane: Lane, number: int) -> None:
+        """Wait until a frame can be taken."""
+        peer = self._peers[address]
+
+        def has_arrived() -> bool:
+            return peer.arrived[lane] >= number
+
+        self._wait(peer, has_arrived, lambda: peer.receive_error, "nothing arrived")
 
     def take(self, address: int, lane: Lane) -> Frame:
-        """Wait for the next frame of a lane, which must be expected."""
+        """Return the next frame of a lane. This waits without a limit, until the mailbox ends."""
         peer = self._peers[address]
-        frames = peer.arrived[lane]
-        self._wait(peer, lambda: bool(frames), lambda: peer.receive_error, "nothing arrived")
+        frames = peer.frames[lane]
         with self._changed:
-            peer.asked[lane] -= 1
+            self._changed.wait_for(lambda: frames or self._has_ended)
+            if not frames:
+                raise TransportError("the links have ended")
             peer.held_bytes -= frames[0].nbytes
             self._changed.notify_all()
             return frames.popleft()
 
+    def fail(self, error: Exception) -> None:
+        """Raise the error of a thread that should have sent a frame in all methods that wait."""
+        with self._changed:
+            self._error = self._error or error
+            self._changed.notify_all()
+
     def check(self) -> None:
-        """Raise PeerAborted if another rank has failed some seconds ago."""
+        """Raise the error of ``fail``, or PeerAborted if a rank has failed some seconds ago."""
+        self._raise_own_error()
         _raise_abort(self._abort)
+
+    def check_connection(self, address: int) -> None:
+        """Raise an error if a peer has failed or is gone, which may take a moment to be known."""
+        with self._changed:
+            peer = self._connect(address)
+            if self._changed.wait_for(lambda: peer.loss, _JOIN_S):
+                _raise_abort(peer.loss)
+                raise TransportError(peer.loss)
+
+    def _raise_own_error(self) -> None:
+        if self._error is not None:
+            raise self._error
 
     def abort(self, kind: str, reason: str) -> None:
         """Drop the frames that wait to be sent, and tell all other ranks why."""
@@ -170,8 +199,6 @@ class Mailbox:
 
     def stop(self) -> None:
         """Let the last frames leave, and end the threads."""
-        if os.getpid() != self._process:  # A fork shares the sockets, but has none of the threads.
-            return
         with self._changed:
             for peer in self._peers.values():
                 self._linger(peer)
@@ -198,7 +225,7 @@ class Mailbox:
         silence: str,
     ) -> None:
         def has_ended() -> bool:
-            return is_done() or self._abort is not None or get_error() is not None
+            return is_done() or (self._error or self._abort or get_error()) is not None
 
         with self._changed:
             self._changed.wait_for(lambda: has_ended() or peer.loss, self._timeout)
@@ -211,6 +238,7 @@ class Mailbox:
                 self._changed.wait_for(has_ended, stall)
             if is_done():
                 return
+            self._raise_own_error()
             _raise_abort(self._abort or peer.loss)
             error = get_error() or peer.loss
             raise TransportError(error or f"{silence} within {self._timeout:g} s") from error
@@ -280,7 +308,8 @@ class Mailbox:
                     lane, parsed = _parse(data)
                     data = bytearray()
                     with self._changed:
-                        peer.arrived[lane].append(parsed)
+                        peer.frames[lane].append(parsed)
+                        peer.arrived[lane] += 1
                         self._changed.notify_all()
         except Exception as error:  # noqa: BLE001  as above
             with self._hear_last_words(peer):

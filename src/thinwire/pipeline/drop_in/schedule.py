@@ -1,7 +1,8 @@
 """``compress_pipeline``: make the stages of a torch schedule send and receive through ``Links``.
 
 A stage gives its schedule the operations that send and receive its tensors. The hooks here run
-these operations on the links instead, and give the schedule none. The buffers stay torch's own.
+these operations on the links instead, and give the schedule only those of edges that are off. The
+buffers stay torch's own.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
 
@@ -20,18 +21,18 @@ from torch import Tensor
 from thinwire.frame import Direction
 from thinwire.network import Transport
 from thinwire.pipeline import engine, torch_internals
-from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD
+from thinwire.pipeline.drop_in.endpoint import Receive, Stages
 from thinwire.pipeline.drop_in.evidence import ActivationFinder, DataFlow
-from thinwire.pipeline.drop_in.links import Links, Receive
+from thinwire.pipeline.drop_in.labels import Arrival, Flag, Label, Stream
+from thinwire.pipeline.drop_in.links import Links
 from thinwire.pipeline.drop_in.mailbox import Lane
-from thinwire.pipeline.drop_in.samples import Samples, identify_samples
-from thinwire.pipeline.drop_in.stream import Arrival, Flag, Label, Stream
+from thinwire.pipeline.drop_in.samples import Samples
+from thinwire.pipeline.drop_in.stream import MAX_UNASKED_VALUES
+from thinwire.pipeline.drop_in.worker import is_slow
+from thinwire.pipeline.plan import Plan
 from thinwire.pipeline.references import RAM
 from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.tensors import compute_on_host
-from thinwire.schemes import Value
-from thinwire.schemes.base import RAW
-from thinwire.utils._torch_internals import list_tensors
 
 _HOOKS = (
     *("get_fwd_recv_ops", "forward_one_chunk", "get_fwd_send_ops"),
@@ -41,9 +42,10 @@ _HOOKS = (
 
 def compress_pipeline(
     schedule: Any,
-    forward: str = FORWARD,
-    backward: str = BACKWARD,
+    forward: str | Plan | None = None,
+    backward: str | None = None,
     *,
+    bits: float | None = None,
     ram: int = RAM,
     seed: int = 0,
     deadline: float | timedelta | None = None,
@@ -60,19 +62,23 @@ def compress_pipeline(
 
     Args:
         schedule: Any of PyTorch's pipeline schedules, over manual or traced stages.
-        forward: The scheme of the activations. The default is AQ-SGD in 6 bits a value at a
-            sample's first visit, 5 at its second, and 4 afterwards.
-        backward: The codec of their gradients. The default takes 6 bits a value.
+        forward: The scheme of the activations. The default is weighted AQ-SGD. An edge within a
+            host is left to torch, unless all ranks share one host. A ``Plan`` instead names the
+            schemes of both directions for each edge, and which edges are ``off``.
+        backward: The codec of their gradients. The default is ``entropy`` with dither.
+        bits: The bits of a value in both default schemes, from 1 to 6. Activations take half a bit
+            less at a sample's second visit, and one less afterwards. The default grows with the
+            number of compressed links.
         ram: The limit in bytes of the cache that each end of a link keeps for each activation.
             Samples that do not fit into it are sent as in a first visit.
-        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+        seed: The seed for dither and stochastic rounding, from 0 to 2^63 - 1.
         deadline: The timeout in seconds for each message, and for the ranks to connect. Default:
             the timeout of the stages' process group.
         transport: A transport whose endpoints are the pipeline's ranks. If None, one is created.
 
     Returns:
-        The ``Links``, with ``report`` for their bytes and revisits, and ``state_dict`` and
-        ``load_state_dict`` for checkpoints.
+        The ``Links``, with ``report`` for their bytes, seconds and errors, ``see`` for the lengths
+        of padded rows, and ``state_dict`` and ``load_state_dict`` for checkpoints.
 
     Raises:
         ValueError: If ``schedule`` is no schedule, if its stages are compressed already with other
@@ -91,7 +97,7 @@ def compress_pipeline(
     engine.check_hooks()
     stages = torch_internals.list_stages(schedule)
     _check_stages(schedule, stages)
-    arguments = forward, backward, ram, seed, deadline, transport
+    arguments = forward, backward, bits, ram, seed, deadline, transport
     hooked = [_find_hooks(stage) for stage in stages]
     if all(hooks is not None and hooks.arguments == arguments for hooks in hooked):
         assert hooked[0] is not None
@@ -105,15 +111,12 @@ def compress_pipeline(
         stages[0].group,
         forward,
         backward,
+        bits=bits,
         ram=ram,
         seed=seed,
         deadline=deadline,
         transport=transport,
-        settings={
-            "schedule": type(schedule).__name__,
-            "n_microbatches": engine.get_microbatches(schedule),
-            "num_stages": stages[0].num_stages,
-        },
+        stages=_describe_stages(schedule, stages[0]),
     )
     samples: dict[int, Samples | None] = {}
     for stage in stages:
@@ -125,18 +128,30 @@ def compress_pipeline(
     return _guard_schedule(schedule, links)
 
 
+def _describe_stages(schedule: Any, stage: Any) -> Stages:
+    return Stages(
+        [stage.stage_index_to_group_rank[index] for index in range(stage.num_stages)],
+        "" if _needs_host(stage) else torch.device(stage.device).type,
+        {"schedule": type(schedule).__name__, "n_microbatches": engine.get_microbatches(schedule)},
+    )
+
+
 def _guard_schedule(schedule: Any, links: Links) -> Links:
     """Make a schedule's steps tell all ranks of a failure, and end with their messages sent."""
-    if _needs_host(torch_internals.list_stages(schedule)[0]):
+    stages = torch_internals.list_stages(schedule)
+    if _needs_host(stages[0]):
         torch_internals.start_on_host(schedule)
     torch_internals.announce_start(schedule, links.meet_all)
     step = schedule.step
 
     @functools.wraps(step)
     def step_with_links(*args: Any, **kwargs: Any) -> Any:
-        with links.broadcast_errors():
+        with links.broadcast_errors(), contextlib.ExitStack() as stack:
+            for hooks in filter(None, map(_find_hooks, stages)):
+                stack.enter_context(hooks.run_step(engine.get_microbatches(schedule)))
             result = step(*args, **kwargs)
         links.flush()
+        links.end_step()
         return result
 
     schedule.step = step_with_links  # ``schedule.eval`` calls it too.
@@ -190,12 +205,47 @@ class _StageHooks:
         self._gradients: dict[int, list[Receive]] = collections.defaultdict(list)
         self._activations: dict[int, set[int]] = {}
         self._arrivals: dict[int, list[Arrival]] = {}
+        #: By lane, the micro-batches of this step, until the links have been told of them.
+        self._unpromised: dict[Lane, int] = {}
+        #: The ranks with which torch's own operations have exchanged tensors.
+        self._torch_ranks: set[int] = set()
+
+    @contextlib.contextmanager
+    def run_step(self, microbatches: int) -> Iterator[None]:
+        """Enclose a step of a schedule."""
+        self._unpromised = dict.fromkeys(Lane, microbatches)
+        try:
+            yield
+        except RuntimeError:  # gloo only says that a connection was closed.
+            self.links.check_neighbours(sorted(self._torch_ranks))
+            raise
+        finally:
+            self._unpromised.clear()
+
+    def _leaves_to_torch(self, op: Any, edge: int) -> bool:
+        if not self.links.leaves_to_torch(op.peer, edge):
+            return False
+        self._torch_ranks.add(op.peer)
+        return True
+
+    def _start_receives(self, ops: list[Any], lane: Lane, left: list[Any]) -> list[Receive]:
+        """Start receives, which only bring the samples for those that are ``left`` to torch."""
+        microbatches = self._unpromised.pop(lane, 0)
+        # A schedule starts a receive only when it needs the tensor, which is too late to decode.
+        tensors = [op.tensor for op in ops if op not in left]
+        fits = all(2 * op.tensor.numel() <= MAX_UNASKED_VALUES for op in ops)
+        for op in ops if fits and any(map(is_slow, tensors)) else ():
+            self.links.promise_receives(op.peer, lane, microbatches)
+        return [self.links.start_receive(op.tensor, op.peer, lane, op in left) for op in ops]
 
     def get_fwd_recv_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:
-        for op in original(fwd_chunk_id):
-            receive = self.links.start_receive(op.tensor, op.peer, Lane.MAIN)
-            self._inputs[fwd_chunk_id].append(receive)
-        return []
+        ops = original(fwd_chunk_id)
+        if not ops:
+            return []
+        edges = torch_internals.list_received_inputs(self._stage).values()
+        left = [op for op, edge in zip(ops, edges, strict=True) if self._leaves_to_torch(op, edge)]
+        self._inputs[fwd_chunk_id] += self._start_receives(ops, Lane.MAIN, left)
+        return left
 
     def forward_one_chunk(
         self,
@@ -212,10 +262,8 @@ class _StageHooks:
             if arrival.samples is not None:
                 self._samples[fwd_chunk_id] = arrival.samples
         if self._stage.is_first:
-            # Keyword arguments often change between the visits of a sample, such as its weight.
-            inputs = list_tensors(args) or kwargs
             with compute_on_host():
-                self._samples[fwd_chunk_id] = identify_samples(inputs, self.links.forward_scheme)
+                self._samples[fwd_chunk_id] = self.links.identifier.identify(args, kwargs)
         flow = None
         if self._needs_trial():
             flow = DataFlow(
@@ -234,7 +282,7 @@ class _StageHooks:
         """Return whether only a trial can tell the activations among the stage's outputs."""
         stage = self._stage
         # A trial may take other kernels, and raw links promise torch's bits.
-        if self.links.forward_scheme == Value(RAW):
+        if self.links.is_lossless:
             return False
         if len(set(torch_internals.list_sent_outputs(stage))) < 2:
             return False
@@ -245,6 +293,7 @@ class _StageHooks:
         stage = self._stage
         activations = self._activations.pop(fwd_chunk_id, set())
         indices = torch_internals.list_sent_outputs(stage)
+        left = []
         for index, op in zip(indices, original(fwd_chunk_id), strict=True):
             stream = Stream(Direction.CONTROL, stage.stage_index)
             if index in activations:
@@ -252,14 +301,19 @@ class _StageHooks:
             # Later edges need the samples, even if this one has nothing to compress.
             has_samples = index in activations or not activations
             samples = self._samples.get(fwd_chunk_id) if has_samples else None
-            self.links.start_send(op.tensor, op.peer, Label(stream, samples, stage.has_backward))
-        return []
+            label = Label(stream, samples, stage.has_backward)
+            if self._leaves_to_torch(op, stage.stage_index):
+                label = label.add_flags(Flag.ANNOUNCED)
+                left.append(op)
+            self.links.start_send(op.tensor, op.peer, label)
+        return left
 
     def get_bwd_recv_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
-        for op in original(bwd_chunk_id):
-            receive = self.links.start_receive(op.tensor, op.peer, Lane.RETURNING)
-            self._gradients[bwd_chunk_id].append(receive)
-        return []
+        ops = original(bwd_chunk_id)
+        left = [op for op in ops if self._leaves_to_torch(op, self._stage.stage_index)]
+        taken = [op for op in ops if op not in left]
+        self._gradients[bwd_chunk_id] += self._start_receives(taken, Lane.RETURNING, [])
+        return left
 
     def backward_one_chunk(
         self, original: Callable[..., Any], bwd_chunk_id: int, *args: Any, **kwargs: Any
@@ -276,7 +330,11 @@ class _StageHooks:
         received = torch_internals.list_received_inputs(self._stage)
         arrivals = dict(zip(received, self._arrivals.pop(bwd_chunk_id), strict=True))
         answered = torch_internals.list_answered_inputs(self._stage)
+        left = []
         for number, (index, op) in enumerate(zip(answered, ops, strict=True)):
-            label = arrivals[index].label_gradient(number)._replace(flags=Flag.RETURNING)
-            self.links.start_send(op.tensor, op.peer, label)
-        return []
+            if self._leaves_to_torch(op, received[index]):
+                left.append(op)
+            else:
+                label = arrivals[index].label_gradient(number).add_flags(Flag.RETURNING)
+                self.links.start_send(op.tensor, op.peer, label)
+        return left

@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -13,54 +13,61 @@ from torch import Tensor, nn
 
 from thinwire import frame
 from thinwire.frame import Direction
-from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
+from thinwire.pipeline.drop_in.coder import LinkCoder
 from thinwire.pipeline.drop_in.evidence import ActivationFinder, DataFlow
-from thinwire.pipeline.drop_in.samples import Samples, identify_samples
-from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Arrival, Label, Stream
+from thinwire.pipeline.drop_in.labels import UNCOMPRESSED, Arrival, Label, Stream
+from thinwire.pipeline.drop_in.lessons import MAX_LESSONS
+from thinwire.pipeline.drop_in.plans import Choice, Plans
+from thinwire.pipeline.drop_in.samples import Samples
+from thinwire.pipeline.plan import Plan
 from thinwire.pipeline.references import RAM
 from thinwire.pipeline.tensors import compute_on_host
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import (
     forward_hooks,
+    get_version,
     is_in_backward,
-    list_tensors,
     tree_flatten,
     tree_unflatten,
 )
 
 #: Returns a tensor as its receiver has it, and how it has arrived.
 _Carry = Callable[[Tensor, Label], tuple[Tensor, Arrival]]
+#: A step has so many micro-batches as long as nothing shows that the caller takes steps.
+_MICROBATCHES = 8
 
 
 def simulate_links(
     model: nn.Module,
     cuts: Iterable[nn.Module | str],
-    forward: str = FORWARD,
-    backward: str = BACKWARD,
+    forward: str | Plan | None = None,
+    backward: str | None = None,
     *,
+    bits: float | None = None,
     ram: int = RAM,
     seed: int = 0,
 ) -> SimulatedLinks:
     """Pass the outputs of some modules, and their gradients, through compressed links.
 
     No process group is needed. Each call of ``model`` is a micro-batch, and under
-    ``torch.no_grad()`` it is an evaluation, which changes no cache. With the same micro-batches,
-    the values are those of ``compress_pipeline`` with stages that end at the cuts. A copy of the
-    model has no links.
+    ``torch.no_grad()`` it is an evaluation, which changes no cache. A step ends when the weights
+    change. With the same steps of up to eight micro-batches, the values are those of
+    ``compress_pipeline`` with stages that end at the cuts. A copy of the model has no links.
 
     Args:
         model: Any module. The rows of its input, of shape [rows, ...], are hashed to recognize
             samples.
         cuts: The submodules after which a stage ends, or their names, in the order in which they
             run. A tensor that passes by a cut is not compressed.
-        forward: The scheme of the activations, as in ``compress_pipeline``.
+        forward: The scheme of the activations, or a ``Plan``, as in ``compress_pipeline``.
         backward: The codec of their gradients.
+        bits: The bits of a value in both directions, as in ``compress_pipeline``.
         ram: The limit in bytes of the cache that each end of a link keeps for each activation.
-        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+        seed: The seed for dither and stochastic rounding, from 0 to 2^63 - 1.
 
     Returns:
-        An object with the methods ``report``, ``state_dict`` and ``load_state_dict`` of ``Links``,
-        for all links together. Its method ``close`` removes the links from the model.
+        An object with the methods ``see``, ``report``, ``state_dict`` and ``load_state_dict`` of
+        ``Links``, for all links together. Its method ``close`` removes the links from the model.
 
     Raises:
         ValueError: If a cut is no submodule of ``model``, is given twice, or has a link already.
@@ -73,7 +80,9 @@ def simulate_links(
         model(torch.randint(100, (8, 32))).square().mean().backward()
         print(links.report())
     """
-    return SimulatedLinks(model, _find_cuts(model, cuts), forward, backward, ram, seed)
+    found = _find_cuts(model, cuts)
+    plans = Choice(forward, backward, bits).make_plans(len(found), len(found))
+    return SimulatedLinks(model, found, plans, ram, seed)
 
 
 def _find_cuts(model: nn.Module, cuts: object) -> dict[str, nn.Module]:
@@ -100,15 +109,9 @@ class SimulatedLinks(LinkCoder):
     """Both ends of the links after the modules ``cuts``, which forward hooks lead through."""
 
     def __init__(
-        self,
-        model: nn.Module,
-        cuts: dict[str, nn.Module],
-        forward: str,
-        backward: str,
-        ram: int,
-        seed: int,
+        self, model: nn.Module, cuts: dict[str, nn.Module], plans: Plans, ram: int, seed: int
     ) -> None:
-        super().__init__(forward, backward, ram, seed, f"the cuts {list(cuts)}")
+        super().__init__(plans, ram, seed, f"the cuts {list(cuts)}")
         self._names = list(cuts)
         self._finders = [ActivationFinder(self.origins) for _ in cuts]
         self._flow: DataFlow | None = None
@@ -117,6 +120,9 @@ class SimulatedLinks(LinkCoder):
         #: How often each cut has run in this call of the model.
         self._calls: collections.Counter[int] = collections.Counter()
         self._unchecked = set(cuts)
+        #: The sum of the weights' versions, which counts their changes.
+        self._version = 0
+        self._takes_steps = False
         begin = _Hook(self._begin_microbatch)
         self._hooks = [model.register_forward_pre_hook(begin, with_kwargs=True)]
         for index, cut in enumerate(cuts.values()):
@@ -124,6 +130,11 @@ class SimulatedLinks(LinkCoder):
             self._hooks.append(cut.register_forward_hook(cross))
         end = _Hook(self._end_microbatch)
         self._hooks.append(model.register_forward_hook(end, always_call=True))
+
+    def see(self, inputs: Any, lengths: Tensor | Sequence[int] | None = None) -> None:
+        """Give the ``lengths`` of the rows of the model's next ``inputs``; see ``Links.see``."""
+        with compute_on_host():
+            self.identifier.set_lengths(inputs, lengths)
 
     def close(self) -> None:
         """Remove the links from the model."""
@@ -133,11 +144,24 @@ class SimulatedLinks(LinkCoder):
     def _begin_microbatch(self, model: nn.Module, args: Any, kwargs: Any) -> None:
         devices.refuse_graph_capture()
         with compute_on_host():
-            self._samples = identify_samples(list_tensors(args) or kwargs, self.forward_scheme)
+            self._samples = self.identifier.identify(args, kwargs)
+        if torch.is_grad_enabled():
+            self._follow_steps(model)
         self._calls.clear()
         if self._needs_trial(model):
             self._flow = DataFlow()
             self._trial.enter_context(self._flow)
+
+    def _follow_steps(self, model: nn.Module) -> None:
+        """End a step if the weights have changed since the last call, or lost their gradients."""
+        weights = [x for x in model.parameters() if x.requires_grad]
+        version = sum(map(get_version, weights))
+        has_stepped = version != self._version or all(x.grad is None for x in weights)
+        self._version = version
+        backlog = self._lessons.backlog
+        self._takes_steps |= has_stepped and backlog > 0
+        if has_stepped or backlog >= (MAX_LESSONS if self._takes_steps else _MICROBATCHES):
+            self.end_step()
 
     def _needs_trial(self, model: nn.Module) -> bool:
         expects_gradients = True
@@ -170,6 +194,8 @@ class SimulatedLinks(LinkCoder):
         if self._samples is not None:
             edge += len(self._names) * self._calls[index]
             self._calls[index] += 1
+        if self._edges.is_off(0, edge):
+            return output
         leaves, structure = tree_flatten(output)
         places = [place for place, x in enumerate(leaves) if isinstance(x, Tensor)]
         tensors = [leaves[place] for place in places]
@@ -194,7 +220,7 @@ class SimulatedLinks(LinkCoder):
     def _carry(self, x: Tensor, label: Label) -> tuple[Tensor, Arrival]:
         received = torch.empty_like(x)
         place, sections = frame.parse(self.encode(x, 0, label))
-        return received, self.decode(place, sections, 0, received)
+        return received, self.deliver(self.decode(place, sections, 0, received), 0, received)
 
 
 class _Hook:

@@ -36,10 +36,16 @@ class Decoder(Coder):
         microbatch: int,
         visit: Visit,
         evaluation: Scheme | None = None,
+        out: Tensor | None = None,
     ) -> Tensor:
-        """Decode the tensor ``index`` of a micro-batch. Raises ValueError if it is invalid."""
+        """Decode the tensor ``index`` of a micro-batch, and write it to ``out`` if the scheme can.
+
+        Raises ValueError if it is invalid.
+        """
         with self.use_state(index, microbatch, visit, evaluation) as (state, number):
+            state.out = out
             y: Tensor = state.decode(sections, number, visit)
+            state.out = None
         fault = fault_of_tensor(y, sections[0].shape)
         if fault is not None:
             raise ValueError(f"scheme {evaluation or self.get_scheme(index)}: {fault}")

@@ -68,8 +68,8 @@ class Encoder(Coder):
         # The codec has a weight for each token, so the activation itself need not be kept.
         codec = scheme.codec.for_shape(x.shape).for_activations(values)
         self._gradient_codecs[index, microbatch] = _GradientCodec(x.shape, codec)
-        if len(self._gradient_codecs) > MAX_UNANSWERED:
-            del self._gradient_codecs[next(iter(self._gradient_codecs))]
+        for oldest in list(self._gradient_codecs)[:-MAX_UNANSWERED]:
+            self._gradient_codecs.pop(oldest, None)  # Another thread may have taken it.
 
     def encode(
         self,
