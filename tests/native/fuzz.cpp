@@ -22,9 +22,15 @@
 #include "weight_types.h"
 
 extern "C" {
-int64_t tw_tokens_norms(const tw::Tokens* x, float* factors, float* energies);
-int64_t tw_entropy_encode(const tw::EntropyModel* model, const tw::Tokens* x, tw::EntropyStreams* streams);
-int64_t tw_entropy_decode(const tw::EntropyModel* model, const tw::EntropyStreams* streams, const tw::Tokens* y);
+int64_t tw_tokens_norms(const tw::Tokens* x, float* factors, float* energies, int64_t threads);
+int64_t tw_entropy_encode(const tw::EntropyModel* model, const tw::Tokens* x, tw::EntropyStreams* streams, int64_t threads);
+int64_t tw_entropy_decode(const tw::EntropyModel* model, const tw::EntropyStreams* streams, const tw::Tokens* y,
+                          int64_t threads);
+int64_t tw_weighting_inspect(const tw::References*, const tw::Sample*, float* largest, int64_t threads);
+int64_t tw_weighting_weigh(const tw::Tokens* x, const tw::References*, const tw::Weighting*, const tw::Tokens* z,
+                           int64_t threads);
+int64_t tw_weighting_restore(const tw::Tokens* z, const float* steps, const tw::References*, const tw::Weighting*,
+                             void* const* after, const tw::Sample*, const tw::Tokens* y, int64_t threads);
 void tw_tokenwise_encode(const tw::Tokens* x, const float* factors, const uint8_t* bits, int64_t seed, float* scales,
                          uint8_t* planes);
 void tw_tokenwise_decode(const uint8_t* planes, const float* scales, const uint8_t* bits, int64_t seed,
@@ -617,7 +623,7 @@ struct DrawnTokens {
         memory(random, count * width * itemsize(dtype), 4), tokens{dtype, memory.data(), count, width},
         factors(count), energies(count) {
     fill_values(random, memory.data(), count * width, dtype);
-    is_finite = tw_tokens_norms(&tokens, factors.data(), energies.data());
+    is_finite = tw_tokens_norms(&tokens, factors.data(), energies.data(), 1);
   }
 };
 
@@ -653,7 +659,7 @@ bool fuzz_entropy(Random& random) {
   for (int32_t& one : channels) one = static_cast<int32_t>(random.below(16));
   std::vector<int64_t> block_words(x.count);
   Memory words(random, 2 * room, 2), escapes(random, 4 * room, 4), y(random, x.memory.nbytes(), 4);
-  tw::EntropyStreams free{};
+  tw::EntropyStreams coded{};
   const float inverse = std::min(x.factors[0], 1e30f) * 64;
   tw::EntropyModel model{0.5f, inverse, 0, tokens.data(), channels.data(), codes.data(), nullptr, nullptr, nullptr};
   std::vector<float> steps(x.count), inverses(x.count), shares(x.count);
@@ -670,25 +676,65 @@ bool fuzz_entropy(Random& random) {
   }
   const bool fits = alike_at_every_level("tw_entropy_encode: levels disagree", {&words, &escapes}, [&] {
     std::memset(escapes.data(), 0, static_cast<size_t>(escapes.nbytes()));
-    free = {words.as<uint16_t>(), room, escapes.as<float>(), room, block_words.data(), block_tokens};
-    const bool accepted = tw_entropy_encode(&model, &x.tokens, &free);
-    if (accepted) std::memset(words.data(), 0, static_cast<size_t>(2 * free.word_count));
-    return accepted;
+    std::memset(words.data(), 0, static_cast<size_t>(words.nbytes()));
+    coded = {words.as<uint16_t>(), room, escapes.as<float>(), room, block_words.data(), block_tokens};
+    return tw_entropy_encode(&model, &x.tokens, &coded, 1) != 0;
   });
   if (!fits) return false;
-  const int64_t used = room - free.word_count;
-  Memory padded(random, 2 * (used + 32), 2);
-  std::memcpy(padded.data(), free.words + free.word_count, static_cast<size_t>(2 * used));
+  const int64_t used = coded.word_count;
+  Memory received(random, 2 * used, 1);
+  std::memcpy(received.data(), coded.words, static_cast<size_t>(2 * used));
   const bool is_damaged = random.once_in(2);
-  if (is_damaged) padded.data()[random.below(2 * used)] ^= static_cast<uint8_t>(random.within(1, 255));
-  const tw::EntropyStreams streams{padded.as<uint16_t>(),    used, free.escapes + free.escape_count,
-                                   room - free.escape_count, block_words.data(), block_tokens};
+  if (is_damaged && random.once_in(4)) {  // Another boundary between the first block and the last.
+    const int64_t moved = random.within(0, block_words[0]);
+    block_words[0] -= moved;
+    block_words[(x.count - 1) / block_tokens] += moved;
+  } else if (is_damaged) {
+    received.data()[random.below(2 * used)] ^= static_cast<uint8_t>(random.within(1, 255));
+  }
+  tw::EntropyStreams streams = coded;
+  streams.words = received.as<uint16_t>();
   model.table = symbols.data();
   const tw::Tokens target{x.dtype, y.data(), x.count, x.width};
   const bool accepted = alike_at_every_level("tw_entropy_decode: levels disagree", {&y},
-                                             [&] { return tw_entropy_decode(&model, &streams, &target) != 0; });
+                                             [&] { return tw_entropy_decode(&model, &streams, &target, 1) != 0; });
   require(accepted || is_damaged, "tw_entropy_decode: refuses what was encoded");
   return accepted;
+}
+
+// Weighs and restores a row with padding, whose reference has any bytes. It may be longer than a chunk.
+bool fuzz_weighting(Random& random) {
+  static constexpr tw_format kPacked[] = {{8, 0, 128}, {4, 0, 128}};
+  const bool is_packed = random.once_in(2);
+  const Reference how = {is_packed ? TW_F32 : static_cast<int>(random.below(2)), is_packed, kPacked[random.below(2)]};
+  const int dtype = static_cast<int>(random.below(3));
+  const int64_t width = 32 * random.within(1, 20), positions = random.within(1, random.once_in(8) ? 200 : 9);
+  const int64_t count = random.within(1, positions), length = count * width;
+  Memory x(random, positions * width * itemsize(dtype), 4), y(random, x.nbytes(), 4), z(random, 4 * length, 4);
+  Memory before(random, how.nbytes(length), 4), after(random, before.nbytes(), 4), sampled(random, 8 * width, 4);
+  Memory largest(random, 4 * count, 4);
+  fill_values(random, x.data(), positions * width, dtype);
+  fill_values(random, z.data(), length, TW_F32);
+  if (!is_packed)
+    fill_values(random, before.data(), length, how.dtype);
+  else if (random.once_in(4) || tw_encode(&how.packed, TW_F32, z.data(), 1, length, length, nullptr, nullptr, before.data(), 1) >= 0)
+    fill_bytes(random, before.data(), before.nbytes());
+  const void* const stored = random.once_in(4) ? nullptr : before.data();
+  void* const renewed = after.data();
+  const std::vector<int64_t> slots(count, stored ? -1 : random.within(-1, 0));
+  const std::vector<float> tokens(count, 0.5f), channels(width, 1.5f);
+  const int64_t places[] = {random.below(count), count - 1};
+  const float steps[] = {0.25f, 4.0f};
+  const tw::References references{1, positions, width, &length, how.dtype, how.format(), &stored};
+  const tw::Weighting by{slots.data(), channels.data(), channels.data(), tokens.data(), channels.data()};
+  const tw::Sample sample{places, 2, sampled.as<float>()};
+  const tw::Tokens input{dtype, x.data(), positions, width}, output{dtype, y.data(), positions, width};
+  const tw::Tokens weighted{TW_F32, z.data(), count, width};
+  return alike_at_every_level("weighting: levels disagree", {&z, &y, &after, &sampled}, [&] {
+    return tw_weighting_inspect(&references, &sample, largest.as<float>(), 1) &&
+           tw_weighting_weigh(&input, &references, &by, &weighted, 1) &&
+           tw_weighting_restore(&weighted, steps, &references, &by, &renewed, &sample, &output, 1);
+  });
 }
 
 bool fuzz_tokenwise(Random& random) {
@@ -810,6 +856,7 @@ Target targets[] = {
     {"expected", fuzz_expected, 0, 0},
     {"entropy", fuzz_entropy, 0, 0},
     {"tokenwise", fuzz_tokenwise, 0, 0},
+    {"weighting", fuzz_weighting, 0, 0},
     {"quantize", fuzz_quantize, 0, 0},
     {"product", fuzz_product, 0, 0},
     {"attention", fuzz_attention, 0, 0},

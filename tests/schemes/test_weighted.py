@@ -94,6 +94,49 @@ def test_all_instruction_sets_send_the_same_bytes_and_keep_equal_ends(spec, widt
     assert all(equal(one, found[0]) for one in found)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("ref", ["int8", "int4", "bf16", "fp32"])
+@pytest.mark.parametrize("dtype", [torch.float16, torch.float64])
+def test_the_kernels_agree_with_the_twin_on_rows_of_several_chunks(ref, dtype):
+    found = []
+    for level in ["eager", library.level()]:
+        link = Link(CACHING.replace(",weighted", f",weighted,ref={ref}"))
+        sent = []
+        with library.forced(level):
+            for number in range(3):
+                visit, x, gradient = mixed(number, 1120)
+                sent.append(step(link, visit, x.to(dtype), gradient))
+        found.append((sent, link.receiver.state_dict()))
+    assert equal(*found)
+
+
+@both
+def test_the_receiver_fills_its_buffer_and_clears_the_padding(spec):
+    link = Link(spec)
+    reusing = Link(spec)
+    for number in range(3):
+        visit, x, gradient = mixed(number)
+        x = x.bfloat16()
+        reusing.receiver.out = torch.full_like(x, float("nan"))
+        _, y = step(reusing, visit, x, gradient)
+        assert y is reusing.receiver.out
+        assert torch.equal(y, step(link, visit, x, gradient)[1])
+
+
+@both
+def test_the_sender_writes_the_same_payloads_end_to_end_into_a_buffer(spec):
+    link = Link(spec)
+    reusing = Link(spec)
+    for number in range(3):
+        visit, x, _ = mixed(number)
+        link.begin(visit)
+        reusing.begin(visit)
+        out = torch.empty(x.numel(), dtype=torch.uint8)
+        reusing.sender.encode(x, 0, visit, out)
+        expected = torch.cat([section.payload for section in link.sender.encode(x, 0, visit)])
+        assert torch.equal(out[: len(expected)], expected)
+
+
 @both
 @pytest.mark.parametrize("after", [1, 4])
 def test_restored_ends_go_on_with_the_same_bytes(spec, after):

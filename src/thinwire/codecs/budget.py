@@ -194,11 +194,15 @@ class Reader:
 
     def take(self, dtype: Any, count: int) -> NDArray[Any]:
         """Return a copy of the next ``count`` numbers of a numpy ``dtype``."""
+        return self.view(dtype, count).copy()
+
+    def view(self, dtype: Any, count: int) -> NDArray[Any]:
+        """Do the same as ``take`` without a copy, so the numbers may not be aligned."""
         nbytes = count * np.dtype(dtype).itemsize
         if nbytes > self.left:
             raise EOFError
         part, self._rest = self._rest[:nbytes], self._rest[nbytes:]
-        return np.frombuffer(part.copy(), dtype)
+        return np.frombuffer(part, dtype)
 
     def unpack(self, fields: struct.Struct) -> tuple[Any, ...]:
         """Return the next ``fields``."""

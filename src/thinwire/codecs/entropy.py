@@ -114,7 +114,8 @@ class Entropy(BudgetCodec):
         tokens = reader.take(np.int8, count).astype(np.int32)
         channels = reader.nibbles(width) if count >= _FEW_TOKENS else np.full(width, _USUAL_CHANNEL)
         sizes = reader.take(np.uint32, -(-count // entropy.block_tokens(width))).astype(np.int64)
-        words, escapes = reader.take(np.uint16, int(sizes.sum())), reader.take(np.float32, escaped)
+        words = reader.view(np.uint16, int(sizes.sum()))
+        escapes = reader.take(np.float32, escaped)
         is_valid = _FINEST <= step <= _COARSEST and sizes.min() >= STATE_WORDS
         if not is_valid or not np.isfinite(escapes).all():
             return False

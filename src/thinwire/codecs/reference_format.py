@@ -113,3 +113,8 @@ _ALL = (
 )
 #: By their name in ``delta(…,ref=…)``.
 REFERENCE_FORMATS = {ref_format.name: ref_format for ref_format in _ALL}
+
+
+def get_reference_format(storage: StorageFormat) -> ReferenceFormat:
+    """Return the format that the kernels know as ``storage``."""
+    return next(ref_format for ref_format in _ALL if ref_format.storage == storage)

@@ -1,6 +1,6 @@
 """The codec bf16's compiled kernel: torch's cast and the check for finite values in one pass.
 
-The GIL is released; large tensors are split over ``torch.get_num_threads()`` threads.
+The GIL is released; large tensors are split over ``count_threads()`` threads.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from torch import Tensor
 
 from thinwire.native import library, tensors
 from thinwire.native.tensors import DTYPES
+from thinwire.native.threads import count_threads
 
 _INT, _LONG, _POINTER = ctypes.c_int, ctypes.c_int64, ctypes.c_void_p
 
@@ -35,7 +36,7 @@ def decode(payload: Tensor, y: Tensor) -> bool:
 
 
 def _cast(x: Tensor, of: torch.dtype, y: Tensor, to: torch.dtype, n: int) -> bool:
-    threads = torch.get_num_threads()
+    threads = count_threads()
     return _function()(DTYPES[of], x.data_ptr(), DTYPES[to], y.data_ptr(), n, threads) < 0
 
 

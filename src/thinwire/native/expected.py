@@ -20,6 +20,7 @@ from thinwire.native.expect import LinearMap
 from thinwire.native.kernels import format_of_tile, to_struct
 from thinwire.native.reference import IntegerFormat
 from thinwire.native.tensors import DTYPES
+from thinwire.native.threads import count_threads
 from thinwire.native.tile import TileFormat
 
 _INT, _LONG, _FLOAT, _POINTER = ctypes.c_int, ctypes.c_int64, ctypes.c_float, ctypes.c_void_p
@@ -134,7 +135,7 @@ class PredictedStep:
             ordinary,
             payload,
             energies,
-            torch.get_num_threads(),
+            count_threads(),
         )
         if nbytes != -1:
             return None
@@ -161,7 +162,7 @@ class PredictedStep:
             ctypes.byref(out),
             DTYPES[dtype],
             x,
-            torch.get_num_threads(),
+            count_threads(),
         )
         return status < 0
 

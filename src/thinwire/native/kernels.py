@@ -2,7 +2,7 @@
 
 Each processes all rows of a tensor at once, which may have different lengths, and matches the
 functions of ``reference`` and ``delta_reference`` bit for bit. The GIL is released; large tensors
-are split over ``torch.get_num_threads()`` threads.
+are split over ``count_threads()`` threads.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from thinwire.native.delta_reference import StorageFormat
 from thinwire.native.reference import IntegerFormat
 from thinwire.native.tensors import DTYPES, arguments, row_lengths, with_rows
 from thinwire.native.tensors import usable as usable
+from thinwire.native.threads import count_threads
 from thinwire.native.tile import TileFormat
 
 _SYMMETRIC, _STOCHASTIC, _STD, _HADAMARD, _TILE = 1, 2, 4, 8, 16
@@ -40,6 +41,12 @@ def to_struct(fmt: IntegerFormat) -> Any:
     if native is None:
         native = fmt.__dict__["_native"] = _make_format(fmt)
     return native
+
+
+@functools.cache
+def get_format_address(fmt: IntegerFormat) -> int:
+    """Return the address of the result of ``to_struct``, which this cache keeps alive."""
+    return ctypes.cast(to_struct(fmt), ctypes.c_void_p).value or 0
 
 
 @functools.cache
@@ -119,7 +126,7 @@ def encode(
         *arguments(x, sizes),
         seeds.data_ptr() if fmt.stochastic else None,
         out.data_ptr(),
-        torch.get_num_threads(),
+        count_threads(),
     )
 
 
@@ -128,7 +135,7 @@ def decode(payload: Tensor, sizes: Sequence[int] | None, fmt: IntegerFormat, y: 
 
     Returns False, with ``y`` undefined, if a scale or offset in the payload is invalid.
     """
-    threads = torch.get_num_threads()
+    threads = count_threads()
     return (
         _functions().decode(to_struct(fmt), payload.data_ptr(), *arguments(y, sizes), threads) < 0
     )
@@ -162,7 +169,7 @@ def delta_encode(
         seeds.data_ptr() if fmt.stochastic else None,
         out.data_ptr(),
         None if energies is None else energies.data_ptr(),
-        torch.get_num_threads(),
+        count_threads(),
     )
 
 
@@ -200,7 +207,7 @@ def delta_decode(
             0 if y is None else DTYPES[y.dtype],
             None if y is None else y.data_ptr(),
             0 if y is None else y.stride(0),
-            torch.get_num_threads(),
+            count_threads(),
         )
         < 0
     )
@@ -258,7 +265,7 @@ class Bound:
         return self._delta_decode(fmt, payload, *references, dtype, y, n, threads) < 0
 
     def _constants(self) -> tuple[Any, int, int, int, int]:
-        return self._fmt, self._dtype, self._rows, self._n, torch.get_num_threads()
+        return self._fmt, self._dtype, self._rows, self._n, count_threads()
 
 
 def bound(

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 #: The required result of tw_abi_version() in csrc/dispatch.cpp.
-ABI_VERSION = 14
+ABI_VERSION = 15
 EAGER = "eager"
 TRITON = "triton"
 

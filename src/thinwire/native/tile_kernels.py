@@ -1,7 +1,7 @@
 """The codec tile's compiled kernels, called through ctypes: all rows of a tensor at once.
 
 They match the functions of ``tile`` bit for bit, on rows of different lengths too. The GIL is
-released; rows of large tensors are split over ``torch.get_num_threads()`` threads.
+released; rows of large tensors are split over ``count_threads()`` threads.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import ctypes
 import functools
 from collections.abc import Callable, Sequence
 
-import torch
 from torch import Tensor
 
 from thinwire.native import library
 from thinwire.native.tensors import DTYPES, arguments, usable, with_rows
+from thinwire.native.threads import count_threads
 from thinwire.native.tile import TileFormat
 
 __all__ = ["DTYPES", "decode", "encode", "usable"]
@@ -33,7 +33,7 @@ def encode(x: Tensor, sizes: Sequence[int] | None, fmt: TileFormat, out: Tensor)
     undefined.
     """
     x = with_rows(x)
-    threads = torch.get_num_threads()
+    threads = count_threads()
     return _function("encode")(fmt.bits, *arguments(x, sizes), out.data_ptr(), threads)
 
 
@@ -42,7 +42,7 @@ def decode(payload: Tensor, sizes: Sequence[int] | None, fmt: TileFormat, y: Ten
 
     Returns False, with ``y`` untouched, if a scale in the payload is invalid.
     """
-    threads = torch.get_num_threads()
+    threads = count_threads()
     return _function("decode")(fmt.bits, payload.data_ptr(), *arguments(y, sizes), threads) < 0
 
 

@@ -1,13 +1,15 @@
 """The compiled kernels of the codecs ``entropy`` and ``tokenwise``, called through ctypes.
 
 Each function matches its twin in ``tokens``, ``entropy`` or ``tokenwise`` bit for bit, which
-documents it and which it calls if there is no library. The kernels use one thread.
+documents it and which it calls if there is no library. Those of ``entropy`` divide a large
+message among threads.
 """
 
 from __future__ import annotations
 
 import ctypes
 import functools
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -19,9 +21,28 @@ from torch import Tensor
 from thinwire.native import entropy, library, tokens, tokenwise
 from thinwire.native.entropy import Model, Streams
 from thinwire.native.tensors import DTYPES
+from thinwire.native.threads import count_threads
 
 _LONG = ctypes.c_int64
-_WORD_PADDING = 4 * tokens.GROUP  # words that the kernels may touch beyond their streams
+
+
+class _StreamMemory(threading.local):
+    """The memory into which a thread encodes. It is kept, since new pages cost much time."""
+
+    def __init__(self) -> None:
+        self._memory = np.empty((2, 0), np.float32)
+
+    def reserve(self, nbytes: int) -> tuple[NDArray[np.uint16], NDArray[np.float32]]:
+        """Return room for ``nbytes`` of words, and for as many of escapes."""
+        size = -(-nbytes // 4)
+        if self._memory.shape[1] < size:
+            # Numpy would ask for huge pages, of which the escapes use only a few bytes.
+            self._memory = torch.empty((2, size), dtype=torch.float32, device="cpu").numpy()
+        words, escapes = self._memory
+        return words.view(np.uint16)[: nbytes // 2], escapes[: nbytes // 4]
+
+
+_stream_memory = _StreamMemory()
 
 
 def call_kernel(name: str, *arguments: Any) -> int:
@@ -51,7 +72,7 @@ def array_address(array: NDArray[Any]) -> int:
 def _call_with_model(name: str, model: Model, table: NDArray[np.int32], *arguments: Any) -> int:
     """Call a kernel whose first argument is an ``EntropyModel``."""
     steps = np.array([model.step, entropy.inverse(model.step)], np.float32)
-    arrays = [model.tokens, model.channels, table]
+    arrays: list[NDArray[Any]] = [model.tokens, model.channels, table]
     seed = 0
     if model.dither is not None:
         seed = model.dither.seed
@@ -62,10 +83,11 @@ def _call_with_model(name: str, model: Model, table: NDArray[np.int32], *argumen
     return call_kernel(name, fields, *arguments)
 
 
-def _streams(streams: Streams, words: int, width: int) -> NDArray[np.int64]:
+def _pack_streams(streams: Streams, width: int) -> NDArray[np.int64]:
+    words = array_address(streams.words), len(streams.words)
     escapes = array_address(streams.escapes), len(streams.escapes)
     blocks = array_address(streams.block_words), entropy.block_tokens(width)
-    return np.array([array_address(streams.words), words, *escapes, *blocks], np.int64)
+    return np.array([*words, *escapes, *blocks], np.int64)
 
 
 def norms(x: Tensor) -> tokens.Norms | None:
@@ -73,7 +95,7 @@ def norms(x: Tensor) -> tokens.Norms | None:
     if library.library() is None:
         return tokens.norms(x)
     found = tokens.Norms(*np.empty((2, len(x)), np.float32))
-    return found if call_kernel("tokens_norms", x, *found) else None
+    return found if call_kernel("tokens_norms", x, *found, count_threads()) else None
 
 
 def magnitudes(
@@ -83,7 +105,7 @@ def magnitudes(
     if library.library() is None:
         return entropy.magnitudes(x, factors)
     by_token, by_channel = (np.zeros(size, np.int32) for size in x.shape)
-    call_kernel("entropy_magnitudes", x, factors, by_token, by_channel)
+    call_kernel("entropy_magnitudes", x, factors, by_token, by_channel, count_threads())
     return by_token, by_channel
 
 
@@ -95,26 +117,26 @@ def entropy_cost(x: Tensor, model: Model, stride: int) -> int:
 
 
 def entropy_encode(x: Tensor, model: Model, capacity: int) -> Streams | None:
-    """See ``entropy.encode``."""
+    """See ``entropy.encode``. The next call in this thread overwrites the result."""
     if library.library() is None:
         return entropy.encode(x, model, capacity)
     count, width = x.shape
-    words = np.empty(capacity // 2 + _WORD_PADDING, np.uint16)
-    escapes = np.empty(capacity // 4, np.float32)
+    words, escapes = _stream_memory.reserve(capacity)
     block_words = np.empty(-(-count // entropy.block_tokens(width)), np.int64)
-    free = _streams(Streams(words, block_words, escapes), len(words), width)
-    if not _call_with_model("entropy_encode", model, model.tables.codes, x, free):
+    fields = _pack_streams(Streams(words, block_words, escapes), width)
+    if not _call_with_model(
+        "entropy_encode", model, model.tables.codes, x, fields, count_threads()
+    ):
         return None
-    return Streams(words[free[1] :], block_words, escapes[free[3] :])
+    return Streams(words[: fields[1]], block_words, escapes[: fields[3]])
 
 
 def entropy_decode(streams: Streams, model: Model, y: Tensor) -> bool:
     """See ``entropy.decode``."""
     if library.library() is None:
         return entropy.decode(streams, model, y)
-    padded = streams._replace(words=np.append(streams.words, np.zeros(_WORD_PADDING, np.uint16)))
-    arguments = _streams(padded, len(streams.words), y.shape[1])
-    return bool(_call_with_model("entropy_decode", model, model.tables.symbols, arguments, y))
+    arguments = _pack_streams(streams, y.shape[1]), y, count_threads()
+    return bool(_call_with_model("entropy_decode", model, model.tables.symbols, *arguments))
 
 
 def tokenwise_encode(

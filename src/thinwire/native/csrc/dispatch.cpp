@@ -171,7 +171,7 @@ void clear_rest(void* y, int64_t rows, int64_t n, int64_t stride, const int64_t*
 }  // namespace
 
 // Raised whenever a function's arguments or a struct's layout change.
-TW_EXPORT int tw_abi_version() { return 14; }
+TW_EXPORT int tw_abi_version() { return 15; }
 
 // The levels that this machine can run, best first.
 TW_EXPORT int tw_level_count() { return levels().count; }
@@ -349,5 +349,6 @@ static const tw::TopKKernels& topk_kernels() { return levels().active->topk(); }
 #include "linear_api.h"
 #include "tile_api.h"
 #include "tokens_api.h"
+#include "weighting_api.h"
 #include "topk_api.h"
 #include "weight_api.h"

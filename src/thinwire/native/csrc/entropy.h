@@ -170,14 +170,15 @@ TW_INLINE auto with_model(const Tokens& x, const EntropyModel& model, const F& f
   return with_values(x, [&](auto e, auto* p) { return model.steps ? f(e, p, std::true_type{}) : f(e, p, std::false_type{}); });
 }
 
-inline void magnitudes(const Tokens& x, const float* factors, int32_t* by_token, int32_t* by_channel) {
+inline void magnitudes(const Tokens& x, int64_t first, const float* factors, int32_t* by_token, int32_t* by_channel) {
   with_values(x, [&](auto e, const auto* p) {
     const int64_t width = x.width;
     for (int64_t t = 0; t < x.count; ++t, p += width) {
-      const int32_t counts = t < (1 << 19) ? -1 : 0;  // more would overflow
+      const int32_t counts = first + t < (1 << 19) ? -1 : 0;  // more would overflow
       const float factor = factors[t];
       vi total{};
       for (int64_t i = 0; i < width; i += W) {
+        __builtin_prefetch(p + i + kValuesAhead);
         const vi units = nearest(least(absolute(decltype(e)::load(p + i)) * factor * 256.0f, splat(4095.0f)));
         store(by_channel + i, load<vi>(by_channel + i) + (units & counts));
         total += units;
@@ -205,111 +206,107 @@ inline int64_t cost(const Tokens& x, const EntropyModel& model, int64_t stride) 
   });
 }
 
-// Both streams are written from their ends. Their counts are those of the free space, before and after.
+// rANS codes backwards, so both streams are written from their ends.
 template <class E, bool dithered>
-bool encode_as(const typename E::T* x, int64_t count, int64_t width, const EntropyModel model, EntropyStreams& streams) {
+BlockSize encode_as(const typename E::T* x, int64_t count, int64_t width, int64_t first, const EntropyModel model,
+                    uint16_t* const words_end, float* const escapes_end) {
   int32_t* const entries = static_cast<int32_t*>(scratch(kValueSlot, 4 * width));
-  uint16_t* words = streams.words + streams.word_count;
-  const uint16_t* const last_words = streams.words + 3 * kGroup;  // for a group and the states
-  for (int64_t block = (count - 1) / streams.block_tokens; block >= 0; --block) {
-    const int64_t first = block * streams.block_tokens;
-    const uint16_t* const end = words;
-    vi states[kVectors];
-    for (vi& state : states) state = splat(kLeastState);
-    for (int64_t t = std::min(count, first + streams.block_tokens); t-- > first;) {
-      const typename E::T* const p = x + t * width;
-      Quantizer<dithered> quantizer(model, t, 0);
-      vi any{};  // The symbols come first, in a loop of their own, so that the states stay in registers.
-      for (int64_t i = 0; i < width; i += kGroup) {
-        const Group noise = quantizer.next_noise();
-        TW_UNROLLED for (int k = 0; k < kVectors; ++k) {
-          const vi entry = quantizer.entries(model.table, i + k * W, E::load(p + i + k * W), noise.vectors[k]);
-          store(entries + i + k * W, entry);
-          any |= entry;
-        }
-      }
-      for (int64_t i = any_negative(any) ? width : 0; (i -= W) >= 0;)
-        for (uint32_t lanes = signs_of(load<vi>(entries + i)); lanes;) {
-          const int j = 31 - __builtin_clz(lanes);
-          if (!streams.escape_count) return false;
-          const Group noise = Quantizer<dithered>(model, t, i - i % kGroup).next_noise();
-          streams.escapes[--streams.escape_count] = quantizer.escape_values(E::load(p + i), noise.vectors[i % kGroup / W])[j];
-          lanes ^= 1u << j;
-        }
-      for (int64_t i = width; (i -= kGroup) >= 0;) {
-        if (words < last_words) return false;
-        TW_UNROLLED for (int k = kVectors - 1; k >= 0; --k) {
-          const vi entry = load<vi>(entries + i + k * W);
-          const vi frequency = (entry >> kSlotBits) & (kSlots - 1);
-          const vf inverse = 0.999999f / to_float(frequency);  // so that the quotient is exact, or one short
-          const vi is_full = states[k] >= frequency << (31 - kSlotBits);
-          words = pushed(words, states[k], is_full);
-          const vi state = is_full ? states[k] >> 16 : states[k];
-          const vi quotient = truncate(to_float(state) * inverse), rest = state - quotient * frequency;
-          const vi carry = (rest >= frequency) & (kSlots - frequency);
-          states[k] = (quotient << kSlotBits) + (entry & (kSlots - 1)) + rest + carry;
-        }
+  uint16_t* words = words_end;
+  float* escapes = escapes_end;
+  vi states[kVectors];
+  for (vi& state : states) state = splat(kLeastState);
+  for (int64_t t = count; t--;) {
+    const typename E::T* const p = x + t * width;
+    Quantizer<dithered> quantizer(model, first + t, 0);
+    vi any{};  // The symbols come first, in a loop of their own, so that the states stay in registers.
+    for (int64_t i = 0; i < width; i += kGroup) {
+      const Group noise = quantizer.next_noise();
+      TW_UNROLLED for (int k = 0; k < kVectors; ++k) {
+        const vi entry = quantizer.entries(model.table, i + k * W, E::load(p + i + k * W), noise.vectors[k]);
+        store(entries + i + k * W, entry);
+        any |= entry;
       }
     }
-    words -= 2 * kGroup;
-    std::memcpy(words, states, sizeof states);
-    streams.block_words[block] = end - words;
+    for (int64_t i = any_negative(any) ? width : 0; (i -= W) >= 0;)
+      for (uint32_t lanes = signs_of(load<vi>(entries + i)); lanes;) {
+        const int j = 31 - __builtin_clz(lanes);
+        const Group noise = Quantizer<dithered>(model, first + t, i - i % kGroup).next_noise();
+        *--escapes = quantizer.escape_values(E::load(p + i), noise.vectors[i % kGroup / W])[j];
+        lanes ^= 1u << j;
+      }
+    const typename E::T* const next = t ? p - width : p;  // The hardware does not foresee this order.
+    for (int64_t i = width; (i -= kGroup) >= 0;) {
+      TW_UNROLLED for (int k = 0; k < kGroup; k += 64 / sizeof *p) __builtin_prefetch(next + i + k);
+      TW_UNROLLED for (int k = kVectors - 1; k >= 0; --k) {
+        const vi entry = load<vi>(entries + i + k * W);
+        const vi frequency = (entry >> kSlotBits) & (kSlots - 1);
+        const vf inverse = 0.999999f / to_float(frequency);  // so that the quotient is exact, or one short
+        const vi is_full = states[k] >= frequency << (31 - kSlotBits);
+        words = pushed(words, states[k], is_full);
+        const vi state = is_full ? states[k] >> 16 : states[k];
+        const vi quotient = truncate(to_float(state) * inverse), rest = state - quotient * frequency;
+        const vi carry = (rest >= frequency) & (kSlots - frequency);
+        states[k] = (quotient << kSlotBits) + (entry & (kSlots - 1)) + rest + carry;
+      }
+    }
   }
-  streams.word_count = words - streams.words;
-  return true;
+  words -= kStateWords;
+  std::memcpy(words, states, sizeof states);
+  return {words_end - words, escapes_end - escapes};
 }
 
-inline bool encode(const Tokens& x, const EntropyModel& model, EntropyStreams& streams) {
+inline BlockSize encode(const Tokens& x, int64_t first, const EntropyModel& model, uint16_t* words, float* escapes) {
   return with_model(x, model, [&](auto e, const auto* p, auto dithered) {
-    return encode_as<decltype(e), decltype(dithered)::value>(p, x.count, x.width, model, streams);
+    return encode_as<decltype(e), decltype(dithered)::value>(p, x.count, x.width, first, model, words, escapes);
   });
 }
 
-// The blocks' words add up to word_count, are at least the states, and are followed by a group of padding.
+// The words are at least the states, and are followed by padding.
 template <class E, bool dithered>
-bool decode_as(const EntropyStreams& streams, const EntropyModel model, typename E::T* y, int64_t count, int64_t width) {
-  const uint16_t* words = streams.words;
+int64_t decode_as(const uint16_t* words, const uint16_t* const end, const EntropyModel model, typename E::T* y,
+                  int64_t count, int64_t width, int64_t first, int32_t* places) {
   int64_t escapes = 0;
-  for (int64_t first = 0, block = 0; first < count; first += streams.block_tokens, ++block) {
-    const uint16_t* const end = words + streams.block_words[block];
-    vi states[kVectors];
-    std::memcpy(states, words, sizeof states);
-    words += 2 * kGroup;
-    for (const vi state : states)
-      if (any_negative(state < kLeastState)) return false;
-    for (int64_t t = first; t < std::min(count, first + streams.block_tokens); ++t) {
-      typename E::T* const p = y + t * width;
-      Quantizer<dithered> quantizer(model, t, 0);
-      for (int64_t i = 0; i < width; i += kGroup) {
-        const Group noise = quantizer.next_noise();
-        TW_UNROLLED for (int k = 0; k < kVectors; ++k) {
-          const vi classes = quantizer.classes(i + k * W);
-          const vi entry = gathered(model.table, (classes << kSlotBits) + (states[k] & (kSlots - 1)));
-          const vi state = ((entry >> kSlotBits) & (kSlots - 1)) * (states[k] >> kSlotBits) + (entry & (kSlots - 1));
-          const vi is_low = state < kLeastState, refilled = (state << 16) | pulled(words, is_low);
-          states[k] = is_low ? refilled : state;
-          const vi symbols = entry >> 24;
-          E::store(p + i + k * W, quantizer.values(symbols, noise.vectors[k]));
-          if (__builtin_expect(any_negative(symbols == kEscape), 0))
-            for (int j = 0; j < W; ++j) {
-              if (symbols[j] != kEscape) continue;
-              if (escapes == streams.escape_count) return false;
-              store_part<E>(p + i + k * W + j, splat(streams.escapes[escapes++]), 1);
-            }
-        }
-        if (words > end) return false;
+  vi states[kVectors];
+  std::memcpy(states, words, sizeof states);
+  words += kStateWords;
+  for (const vi state : states)
+    if (any_negative(state < kLeastState)) return -1;
+  for (int64_t t = 0; t < count; ++t) {
+    Quantizer<dithered> quantizer(model, first + t, 0);
+    for (int64_t i = 0; i < width; i += kGroup) {
+      const Group noise = quantizer.next_noise();
+      TW_UNROLLED for (int k = 0; k < kVectors; ++k) {
+        const vi classes = quantizer.classes(i + k * W);
+        const vi entry = gathered(model.table, (classes << kSlotBits) + (states[k] & (kSlots - 1)));
+        const vi state = ((entry >> kSlotBits) & (kSlots - 1)) * (states[k] >> kSlotBits) + (entry & (kSlots - 1));
+        const vi is_low = state < kLeastState, refilled = (state << 16) | pulled(words, is_low);
+        states[k] = is_low ? refilled : state;
+        const vi symbols = entry >> 24;
+        const int64_t place = t * width + i + k * W;
+        E::store(y + place, quantizer.values(symbols, noise.vectors[k]));
+        if (__builtin_expect(any_negative(symbols == kEscape), 0))
+          for (uint32_t lanes = signs_of(symbols == kEscape); lanes; lanes &= lanes - 1)
+            places[escapes++] = static_cast<int32_t>(place + __builtin_ctz(lanes));
       }
+      if (words > end) return -1;
     }
-    for (const vi state : states)
-      if (any_negative(state != kLeastState)) return false;
-    if (words != end) return false;
   }
-  return escapes == streams.escape_count;
+  for (const vi state : states)
+    if (any_negative(state != kLeastState)) return -1;
+  return words == end ? escapes : -1;
 }
 
-inline bool decode(const EntropyStreams& streams, const EntropyModel& model, const Tokens& y) {
+inline int64_t decode(const uint16_t* words, int64_t word_count, const EntropyModel& model, const Tokens& y, int64_t first,
+                      int32_t* places) {
   return with_model(y, model, [&](auto e, auto* p, auto dithered) {
-    return decode_as<decltype(e), decltype(dithered)::value>(streams, model, p, y.count, y.width);
+    return decode_as<decltype(e), decltype(dithered)::value>(words, words + word_count, model, p, y.count, y.width, first,
+                                                             places);
+  });
+}
+
+inline void put_escapes(const float* escapes, const int32_t* places, int64_t count, const Tokens& y) {
+  with_values(y, [&](auto e, auto* p) {
+    for (int64_t k = 0; k < count; ++k) store_part<decltype(e)>(p + places[k], splat(escapes[k]), 1);
   });
 }
 

@@ -19,9 +19,9 @@ const TileKernels& tile_table() {
 }
 
 const TokenKernels& token_table() {
-  static const TokenKernels table = {tokens::norms,   entropy::magnitudes, entropy::cost,     entropy::encode,
-                                     entropy::decode, tokenwise::encode,   tokenwise::decode, weighting::weigh,
-                                     weighting::restore};
+  static const TokenKernels table = {tokens::norms,    entropy::magnitudes, entropy::cost,     entropy::encode,
+                                     entropy::decode,  entropy::put_escapes, tokenwise::encode, tokenwise::decode,
+                                     weighting::weigh, weighting::restore,  weighting::narrow};
   return table;
 }
 

@@ -11,6 +11,8 @@ namespace TW_NS {
 namespace tokens {
 
 constexpr int kGroup = 32, kVectors = kGroup / W;
+// A pass fetches its input so far ahead, since the hardware stops doing so at the end of each page.
+constexpr int kValuesAhead = 2048;
 constexpr float kLargest = 3.40282347e38f;
 
 // Calls f(E{}, values) for the element type of `x`.

@@ -58,7 +58,7 @@ class AQSGDEnd(End):
         self.ref_format = REFERENCE_FORMATS[config.ref or "fp32"]
         self.store = None if config.ref is None else ReferenceStore(self.ref_format)
         self._kinds: list[list[Kind]] = []  # by micro-batch
-        self._spare: dict[int, list[Tensor]] = {}  # by length
+        self.spare_references: dict[int, list[Tensor]] = {}  # by length
         self._visits: tuple[Visit, ...] = ()
         self._fast_formats: dict[tuple[Any, ...], FastFormat | None] = {}
         self._spare_rows: Rows | None = None
@@ -94,7 +94,7 @@ class AQSGDEnd(End):
             self._plan_visits(self.store, visits, dense)
         self.is_dense = dense
         self._visits = tuple(visits)
-        limit_cache(self._spare)
+        limit_cache(self.spare_references)
         limit_cache(self._fast_formats)
 
     def _plan_visits(self, store: ReferenceStore, visits: Sequence[Visit], dense: bool) -> None:
@@ -159,10 +159,10 @@ class AQSGDEnd(End):
     def get_stored_rows(self, rows: Sequence[int], visit: Visit) -> StoredRows:
         """Return the references of some rows, with a tensor like each for its new value."""
         before = self.references.rows(keys_at(get_keys(visit), rows))
-        after = [
-            spare.pop() if (spare := self._spare.get(row.numel())) else torch.empty_like(row)
-            for row in before
-        ]
+        after = []
+        for row in before:
+            spare = self.spare_references.get(row.numel())
+            after.append(spare.pop() if spare else torch.empty_like(row))
         return StoredRows(before, after, self.ref_format)
 
     def to_references(
@@ -195,7 +195,7 @@ class AQSGDEnd(End):
     ) -> None:
         """Store ``rows`` as the references of ``keys``."""
         for old in self.references.put(keys, rows, lengths):
-            spare = self._spare.setdefault(old.numel(), [])
+            spare = self.spare_references.setdefault(old.numel(), [])
             if len(spare) < len(rows):  # no message needs more
                 spare.append(old)
 

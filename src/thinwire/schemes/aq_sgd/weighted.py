@@ -23,8 +23,9 @@ from torch import Tensor
 
 from thinwire.codecs.entropy import Entropy, read_step_size
 from thinwire.native import weighting
-from thinwire.native.weighting import REFERENCE, Factors, Prediction
+from thinwire.native.weighting import REFERENCE, Factors, Outputs, Prediction, References
 from thinwire.schemes.aq_sgd import algorithm
+from thinwire.schemes.aq_sgd.weighted_rows import check_references, read_references, write_outputs
 from thinwire.schemes.prediction.sensitivities import CHANNEL_UNIT, TOKEN_UNIT, to_weights
 from thinwire.utils.errors import NonFiniteError
 
@@ -45,6 +46,7 @@ class WeightedQuantizer:
         token_codes: The weight w of each token, as it is sent: a logarithm in four bits.
         channel_codes: The same for the weight c of each channel.
         weighted: Memory for w c (a - m), float32 [tokens, width].
+        out: Memory for the payload, which is used if it is large enough.
         has_encoded: Whether this is the sender's Q, so that ``weighted`` is filled already.
     """
 
@@ -52,6 +54,7 @@ class WeightedQuantizer:
     token_codes: NDArray[np.uint8]
     channel_codes: NDArray[np.uint8]
     weighted: Tensor
+    out: Tensor | None = None
     has_encoded: bool = False
 
     def encode(self, change: Tensor) -> Tensor:
@@ -74,7 +77,9 @@ class WeightedQuantizer:
     def encode_weighted(self) -> Tensor:
         """Return the payload of ``weighted``."""
         self.has_encoded = True
-        return self.codec.encode(self.weighted[None])
+        most = self.codec.row_nbytes(self.weighted.numel(), self.weighted.dtype)
+        out = self.out if self.out is not None and len(self.out) >= most else None
+        return self.codec.encode(self.weighted[None], out=out)
 
     def decode_weighted(self, payload: Tensor) -> float:
         """Fill ``weighted``, and return the step size to which it has to be rounded."""
@@ -84,45 +89,63 @@ class WeightedQuantizer:
         return read_step_size(payload)
 
 
-def send(a: Tensor, references: Tensor, prediction: Prediction, q: WeightedQuantizer) -> Tensor:
-    """Do machine a's part: return the payload, and write the new m into ``references``.
+def send(
+    a: Tensor,
+    references: References,
+    prediction: Prediction,
+    q: WeightedQuantizer,
+    outputs: Outputs,
+) -> Tensor:
+    """Do machine a's part: return the payload, and write the new m to ``outputs``.
 
     Args:
         a: The activations of all positions, padding included, [positions, width].
-        references: Float32, of the same shape. It holds the references of tokens that have one.
+        references: The stored references of the rows that have one.
         prediction: The places of the tokens that are sent, and the means for those without one.
         q: The quantizer for these tokens.
+        outputs: Memory for the new references, and for the values that this end needs.
 
     Raises:
         NonFiniteError: A value can't be encoded or held.
     """
     if weighting.has_kernels(a.shape[1]):  # These fuse the steps below, with the same bits.
-        weighting.weigh_changes(a, references, prediction, q.get_weights(1), q.weighted)
+        weights = q.get_weights(1)
+        check_references(weighting.weigh_changes(a, references, prediction, weights, q.weighted))
         payload = q.encode_weighted()
-        receive(payload, references, prediction, q)
+        receive(payload, references, prediction, q, outputs)
         return payload
-    m = predict_tokens(references, prediction)  # step 1
+    positions = read_references(references)
+    m = predict_tokens(positions, prediction)  # step 1
     payload, m = algorithm.send(a[prediction.places].float(), m, q)  # steps 2 and 3
-    references[prediction.places] = m
     _check_finite(bool(m.isfinite().all()))
+    positions[prediction.places] = m
+    write_outputs(positions, references, outputs)
     return payload
 
 
 def receive(
-    payload: Tensor, references: Tensor, prediction: Prediction, q: WeightedQuantizer
+    payload: Tensor,
+    references: References,
+    prediction: Prediction,
+    q: WeightedQuantizer,
+    outputs: Outputs,
 ) -> None:
-    """Do machine b's part: write the new m into ``references``. The arguments are as above."""
-    if weighting.has_kernels(references.shape[1]):
+    """Do machine b's part: write the new m to ``outputs``. The arguments are as above."""
+    if weighting.has_kernels(references.shape[2]):
         step = q.decode_weighted(payload)
         inverses = q.get_weights(-1)
-        _check_finite(weighting.add_changes(q.weighted, step, prediction, inverses, references))
+        _check_finite(
+            weighting.add_changes(q.weighted, step, references, prediction, inverses, outputs)
+        )
         return
-    m = predict_tokens(references, prediction)  # step 1
+    positions = read_references(references)
+    m = predict_tokens(positions, prediction)  # step 1
     m = algorithm.receive(payload, m, q)  # step 3
-    references[prediction.places] = m
     _check_finite(bool(m.isfinite().all()))
+    positions[prediction.places] = m
+    write_outputs(positions, references, outputs)
 
 
 def _check_finite(is_finite: bool) -> None:
     if not is_finite:
-        raise NonFiniteError("the payload holds values beyond float32")
+        raise NonFiniteError("the payload holds values beyond float32 or its references")

@@ -25,18 +25,18 @@ from thinwire.codecs.budget import Reader, nibbles
 from thinwire.codecs.entropy import Entropy
 from thinwire.frame import Kind, Section
 from thinwire.native.tensors import DTYPES
-from thinwire.native.weighting import REFERENCE, Prediction
+from thinwire.native.weighting import REFERENCE, Outputs, Prediction, References, Sample
 from thinwire.schemes.aq_sgd import harm, weighted
 from thinwire.schemes.aq_sgd.config import CHANGES, AQSGDConfig
 from thinwire.schemes.aq_sgd.end import CodedRows
 from thinwire.schemes.aq_sgd.prediction import PredictingEnd, PredictingReceiver, PredictingSender
 from thinwire.schemes.aq_sgd.sender import Message
+from thinwire.schemes.aq_sgd.weighted_rows import check_references, inspect_references
 from thinwire.schemes.base import End, Visit, expect_sections
 from thinwire.schemes.prediction import FrozenExpectations, sensitivities
-from thinwire.schemes.prediction.ops import ops
 from thinwire.schemes.prediction.sources import Target, Token
 from thinwire.schemes.prediction.token_statistics import TokenStatistics, WeightedExpectations
-from thinwire.schemes.rows import keys_at
+from thinwire.schemes.rows import PayloadWriter, keys_at
 from thinwire.utils.errors import FrameError, NonFiniteError
 
 _KINDS = (Kind.VALUE, Kind.FIRST, Kind.REPAIR, Kind.RESEED, *CHANGES)
@@ -52,8 +52,7 @@ class _Tokens(NamedTuple):
     """What both ends know of a message before it is coded.
 
     ``is_change`` and ``is_harmed`` have an entry for each row, and the latter marks those that are
-    not predicted. ``ids`` and ``slots`` have one for each valid token. ``m`` is float32 [rows,
-    values]. It holds the references at first, and the decoded values in the end.
+    not predicted. ``ids`` and ``slots`` have one for each valid token.
     """
 
     microbatch: int
@@ -65,13 +64,15 @@ class _Tokens(NamedTuple):
     slots: NDArray[np.int64]
     statistics: TokenStatistics
     prediction: Prediction
-    m: Tensor
+    references: References
 
 
 class _WeightedEnd(PredictingEnd):
     def __init__(self, config: AQSGDConfig) -> None:
         super().__init__(config)
-        self._buffers: dict[str, Tensor] = {}
+        # Later messages take this memory again, since new pages cost much time.
+        self._weighted = torch.empty(0, dtype=torch.float32)
+        self._spare_samples: list[Tensor] = []
         # These take effect when the step is complete.
         self._tokens_to_learn: dict[int, tuple[NDArray[np.int64], Tensor]] = {}
         self._next_channel_codes: NDArray[np.uint8] | None = None
@@ -97,6 +98,8 @@ class _WeightedEnd(PredictingEnd):
             self._predictor.tokens = self._get_statistics(width)
             self._update_weights(self._predictor.tokens)
             self._predictor.learn_tokens([x for x in samples if x[1].shape[1] == width])
+            # A message looks its tokens up first, which waits until these have been learned.
+            self._spare_samples = [values for _, values in samples]
 
     def _update_weights(self, statistics: TokenStatistics) -> None:
         if self._next_channel_codes is not None:
@@ -123,27 +126,23 @@ class _WeightedEnd(PredictingEnd):
 
     def _look_up_tokens(
         self,
-        m: Tensor,
-        width: int,
+        shape: tuple[int, ...],
         microbatch: int,
         visit: Visit,
         kinds: list[Kind],
         is_harmed: NDArray[np.bool_],
     ) -> _Tokens:
-        """Read the references into ``m`` [rows, values], and find the means of the other tokens."""
-        rows = len(m)
-        positions = m.shape[1] // width
-        lengths = np.array(visit.lengths)
+        """Find the references of the rows that have one, and the means of the other tokens."""
+        rows, positions, width = shape
+        lengths = np.array(visit.lengths, np.int64)
         places = np.flatnonzero(np.arange(positions) * width < lengths[:, None]).astype(np.int64)
         ids = Token().ids(visit.context, rows, positions).numpy().ravel()[places]
         is_change = np.array([kind in CHANGES for kind in kinds])
-        for row, (key, length) in enumerate(zip(self.get_keys(visit), visit.lengths, strict=True)):
-            if length < m.shape[1]:
-                m[row, length:] = 0
-            if is_harmed[row]:  # A reference of zeros predicts nothing.
-                m[row] = 0
-            elif is_change[row]:
-                self.ref_format.read_row(self.references.rows([key])[0], m[row, :length])
+        keys = self.get_keys(visit)
+        stored: list[Tensor | None] = [None] * rows  # A reference of zeros predicts nothing.
+        for row in np.flatnonzero(is_change & ~is_harmed).tolist():
+            stored[row] = self._get_reference(keys[row], visit.lengths[row])
+        references = References(shape, lengths, stored, self.ref_format.storage)
         statistics = self._get_statistics(width)
         slots = statistics.get_slots(ids)
         prediction = Prediction(
@@ -153,13 +152,42 @@ class _WeightedEnd(PredictingEnd):
             statistics.mean.values[0].numpy(),
         )
         of_rows = kinds, is_change, is_harmed
-        return _Tokens(microbatch, visit, *of_rows, ids, slots, statistics, prediction, m)
+        return _Tokens(microbatch, visit, *of_rows, ids, slots, statistics, prediction, references)
 
-    def _reuse_buffer(self, name: str, rows: int, width: int) -> Tensor:
-        """Return memory that the next message takes again, since new pages cost much time."""
-        if name not in self._buffers or len(self._buffers[name]) < rows * width:
-            self._buffers[name] = torch.empty(rows * width, dtype=torch.float32)
-        return self._buffers[name][: rows * width].view(rows, width)
+    def _get_reference(self, key: int, length: int) -> Tensor:
+        (reference,) = self.references.rows([key])
+        # The kernels read it by its address.
+        check_references(reference.nbytes == self.ref_format.nbytes(length))
+        return reference.cpu().contiguous()
+
+    def _allocate_outputs(
+        self, tokens: _Tokens, values: Tensor | None
+    ) -> tuple[Outputs, NDArray[np.int64]]:
+        """Return memory for what this end needs of a message, and the ids of its sample."""
+        _, positions, width = tokens.references.shape
+        references = [
+            None if kind == Kind.VALUE else self._allocate_reference(length)
+            for kind, length in zip(tokens.kinds, tokens.visit.lengths, strict=True)
+        ]
+        unseen = np.flatnonzero(~tokens.is_change[tokens.prediction.places // positions])
+        chosen = unseen[_choose_sample(len(unseen), width)]
+        memory = self._allocate_sample(len(chosen), width)
+        sample = Sample(tokens.prediction.places[chosen], memory)
+        all_positions = None if values is None else values.view(-1, width)
+        return Outputs(references, sample, all_positions), tokens.ids[chosen]
+
+    def _allocate_sample(self, count: int, width: int) -> Tensor:
+        if self._spare_samples and self._spare_samples[-1].shape == (count, width):
+            return self._spare_samples.pop()
+        self._spare_samples.clear()
+        return torch.empty((count, width), dtype=torch.float32)
+
+    def _allocate_reference(self, length: int) -> Tensor:
+        numel = self.ref_format.numel(length)
+        spare = self.spare_references.get(numel)
+        if spare and spare[-1].is_cpu:
+            return spare.pop()
+        return torch.empty(numel, dtype=self.ref_format.dtype)
 
     def _count_budgets(self, tokens: _Tokens) -> dict[Kind, int]:
         """Return the bits of the rows of each kind, in the order of the sections."""
@@ -178,31 +206,28 @@ class _WeightedEnd(PredictingEnd):
         left = max(total - 8 * _FRAME_BYTES - 4 * len(token_codes), _LEAST_SHARE * total)
         codec = Entropy(1).copy_with(bits=left / tokens.visit.values)
         channel_codes = tokens.statistics.channels
-        buffer = self._reuse_buffer("weighted", len(token_codes), len(channel_codes))
+        size = len(token_codes) * len(channel_codes)
+        if len(self._weighted) < size:
+            self._weighted = torch.empty(size, dtype=torch.float32)
+        buffer = self._weighted[:size].view(len(token_codes), len(channel_codes))
         return weighted.WeightedQuantizer(codec, token_codes, channel_codes, buffer)
 
-    def _commit_tokens(self, tokens: _Tokens, width: int) -> None:
-        """Keep what later steps need of the decoded values.
-
-        Raises:
-            NonFiniteError: The values can't be held. No state has changed.
-        """
+    def _commit_tokens(
+        self, tokens: _Tokens, outputs: Outputs, sample_ids: NDArray[np.int64]
+    ) -> None:
+        """Keep what later steps need of the decoded values."""
         visit = tokens.visit
-        rows = [row for row, kind in enumerate(tokens.kinds) if kind != Kind.VALUE]
-        if rows:
-            values = [tokens.m[row, : visit.lengths[row]] for row in rows]
-            references = [self.ref_format.keep_row(row) for row in values]
-            keys = keys_at(self.get_keys(visit), rows)
-            self.references.put(keys, references, [len(row) for row in values])
+        references = {row: x for row, x in enumerate(outputs.references) if x is not None}
+        if references:
+            keys = keys_at(self.get_keys(visit), list(references))
+            lengths = [visit.lengths[row] for row in references]
+            self.spare_references.clear()  # Rows of ever new lengths would pile up.
+            self.store_references(keys, list(references.values()), lengths)
         if self.keeps:
-            self.sent_values[tokens.microbatch] = tokens.m
+            assert outputs.values is not None
+            self.sent_values[tokens.microbatch] = outputs.values.view(len(tokens.kinds), -1)
         self.count_harmed_rows(tokens.is_harmed[~tokens.is_change])
-        positions = tokens.m.shape[1] // width
-        unseen = np.flatnonzero(~tokens.is_change[tokens.prediction.places // positions])
-        chosen = unseen[_choose_sample(len(unseen), width)]
-        places = torch.from_numpy(tokens.prediction.places[chosen])
-        sample = tokens.m.view(-1, width).index_select(0, places)
-        self._tokens_to_learn[tokens.microbatch] = tokens.ids[chosen], sample
+        self._tokens_to_learn[tokens.microbatch] = sample_ids, outputs.sample.values
 
 
 class WeightedSender(_WeightedEnd, PredictingSender):
@@ -248,27 +273,32 @@ class WeightedSender(_WeightedEnd, PredictingSender):
         if not self.has_tokens(message.shape, visit):
             return super().encode_message(message)
         rows, positions, width = message.shape
-        if self.keeps or self.measuring:  # The values outlive this message.
+        m = None
+        if self.keeps or self.measuring:
             m = torch.empty((rows, positions * width), dtype=torch.float32)
-        else:
-            m = self._reuse_buffer("m", rows, positions * width)
         x = message.values
         a = x.to("cpu", x.dtype if x.dtype in DTYPES else torch.float32).contiguous()
-        tokens = self._choose_predictions(a.view(message.shape), m, message)
+        tokens = self._choose_predictions(a.view(message.shape), message)
         places = tokens.prediction.places
         sensitivity = tokens.statistics.sensitivity
         targets = Target().ids(visit.context, rows, positions).numpy()
         roles = sensitivities.find_roles(targets).ravel()[places]
         q = self._make_weighted_quantizer(tokens, sensitivity.token_codes(roles, tokens.slots))
+        outputs, sample_ids = self._allocate_outputs(tokens, m)
 
+        packed_codes = torch.from_numpy(nibbles(q.token_codes))
+        free = message.writer.free
+        if free is not None and free.is_cpu:
+            q.out = free[len(packed_codes) :]
         try:
-            payload = weighted.send(a.view(-1, width), m.view(-1, width), tokens.prediction, q)
-            stream = torch.cat([torch.from_numpy(nibbles(q.token_codes)), payload])
-            stream = message.writer.append(stream)
-            sections = self._divide_stream(stream, tokens, message)  # before versions advance
-            self._commit_tokens(tokens, width)
+            payload = weighted.send(
+                a.view(-1, width), tokens.references, tokens.prediction, q, outputs
+            )
         except NonFiniteError:
             raise message.describe_unfit(self.config.first) from None
+        stream = _append_stream(packed_codes, payload, message.writer)
+        sections = self._divide_stream(stream, tokens, message)  # before versions advance
+        self._commit_tokens(tokens, outputs, sample_ids)
 
         self.sent = m if self.measuring else None
         chosen = _choose_sample(len(roles), width)
@@ -286,19 +316,19 @@ class WeightedSender(_WeightedEnd, PredictingSender):
             sections.append(message.append_side_section(Kind.APART, payload))
         return sections
 
-    def _choose_predictions(self, a: Tensor, m: Tensor, message: Message) -> _Tokens:
+    def _choose_predictions(self, a: Tensor, message: Message) -> _Tokens:
         """Look up the tokens of ``a`` [rows, positions, width], without predictions that harm."""
         microbatch, visit = message.microbatch, message.visit
-        look_up = functools.partial(self._look_up_tokens, m, a.shape[2], microbatch, visit)
+        look_up = functools.partial(self._look_up_tokens, message.shape, microbatch, visit)
         kinds = self.get_kinds(microbatch, visit)
         no_rows = np.zeros(len(a), np.bool_)
         tokens = look_up(kinds, no_rows)
-        is_harmed = _find_harmed_rows(a, tokens)
-        if stale_rows := _find_stale_references(a, tokens, is_harmed):
+        is_harmed, stale_rows = _try_predictions(a, tokens)
+        if stale_rows:
             for row in stale_rows:
                 kinds[row] = Kind.RESEED
             tokens = look_up(kinds, no_rows)
-            is_harmed = _find_harmed_rows(a, tokens)
+            is_harmed, _ = _try_predictions(a, tokens)
         return look_up(kinds, is_harmed) if is_harmed.any() else tokens
 
     def _divide_stream(self, stream: Tensor, tokens: _Tokens, message: Message) -> list[Section]:
@@ -328,25 +358,35 @@ class WeightedReceiver(_WeightedEnd, PredictingReceiver):
         shape = expect_sections(sections, _KINDS, len(visit.lengths), "a weighted tensor")
         kinds = self.get_kinds(microbatch, visit)
         self._check_rows(sections, kinds, visit)
-        rows, positions, width = shape
         for section in sections:
             if section.kind == Kind.RESEED:
-                for row in range(rows) if section.rows is None else section.rows:
+                for row in range(len(kinds)) if section.rows is None else section.rows:
                     kinds[row] = Kind.RESEED
-        m = torch.empty((rows, positions * width), dtype=torch.float32)
-        tokens = self._look_up_tokens(m, width, microbatch, visit, kinds, is_harmed)
-        stream = torch.cat([section.payload.cpu() for section in sections])
+        tokens = self._look_up_tokens(shape, microbatch, visit, kinds, is_harmed)
+        payloads = [section.payload.cpu() for section in sections]
+        stream = torch.cat(payloads) if len(payloads) > 1 else payloads[0]
         packed_codes, payload = stream.tensor_split([(len(tokens.ids) + 1) // 2])
         q = self._make_weighted_quantizer(tokens, _read_codes(packed_codes, len(tokens.ids)))
+        head = sections[0]
+        y = self._allocate_values(shape, head.dtype)
+        outputs, sample_ids = self._allocate_outputs(tokens, y)
         try:
-            weighted.receive(payload, m.view(-1, width), tokens.prediction, q)
-            self._commit_tokens(tokens, width)
+            weighted.receive(payload, tokens.references, tokens.prediction, q, outputs)
         except (ValueError, NonFiniteError) as error:
             raise FrameError(f"a weighted tensor: {error}") from None
+        self._commit_tokens(tokens, outputs, sample_ids)
         if channel_codes is not None:
             self._next_channel_codes = channel_codes
-        head = sections[0]
-        return saturated(m.view(shape), head.dtype).to(head.payload.device, head.dtype)
+        return saturated(y, head.dtype).to(head.payload.device, head.dtype)
+
+    def _allocate_values(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+        """Return memory for the decoded values, in ``dtype`` unless they are needed in float32."""
+        if self.keeps or dtype not in DTYPES:
+            return torch.empty(shape, dtype=torch.float32)
+        out = self.out
+        if out is not None and (out.shape, out.dtype, out.is_cpu) == (shape, dtype, True):
+            return out
+        return torch.empty(shape, dtype=dtype)
 
     def _check_rows(self, sections: list[Section], planned: list[Kind], visit: Visit) -> None:
         """Refuse sections whose rows were predicted in another way than this end would."""
@@ -362,8 +402,21 @@ class WeightedReceiver(_WeightedEnd, PredictingReceiver):
                 raise FrameError("only one end of the link has learned the means of the tokens")
 
 
-def _find_harmed_rows(a: Tensor, tokens: _Tokens) -> NDArray[np.bool_]:
-    """Return which rows of ``a`` [rows, positions, width] are sent better without a prediction."""
+def _append_stream(packed_codes: Tensor, payload: Tensor, writer: PayloadWriter) -> Tensor:
+    """Append the weights and then the payload, which may have been encoded in its place."""
+    free = writer.free
+    if free is None or payload.data_ptr() != free.data_ptr() + len(packed_codes):
+        return writer.append(torch.cat([packed_codes, payload]))
+    free[: len(packed_codes)] = packed_codes
+    return writer.advance_past(free[: len(packed_codes) + len(payload)])
+
+
+def _try_predictions(a: Tensor, tokens: _Tokens) -> tuple[NDArray[np.bool_], list[int]]:
+    """Try the predictions on a sample of ``a`` [rows, positions, width].
+
+    Returns:
+        Which rows are sent better without their prediction, and the rows whose references harm.
+    """
     width = a.shape[2]
     lengths = tokens.visit.lengths
     positions = harm.choose_positions(lengths, width)
@@ -372,18 +425,24 @@ def _find_harmed_rows(a: Tensor, tokens: _Tokens) -> NDArray[np.bool_]:
     # An empty row has no token, and may take any other.
     slots = slots.take(places.searchsorted(sampled), mode="clip")
     expected = table[slots] + mean
-    if tokens.is_change.any():
-        references = harm.take_tokens(tokens.m.view(a.shape), positions)
-        expected[tokens.is_change] = references[tokens.is_change]
-    return harm.find_harmed_rows(harm.take_tokens(a, positions), expected, lengths)
-
-
-def _find_stale_references(a: Tensor, tokens: _Tokens, is_harmed: NDArray[np.bool_]) -> list[int]:
-    """Return the rows whose references harm, also by a few huge tokens that a sample would miss."""
+    values = harm.take_tokens(a, positions)
     if not tokens.is_change.any():
-        return []
-    rows, _, width = a.shape
-    largest = ops(tokens.m).largest(tokens.m.view(-1, width)).numpy().reshape(rows, -1)
+        return harm.find_harmed_rows(values, expected, lengths), []
+    references, largest = inspect_references(tokens.references, sampled.ravel())
+    expected[tokens.is_change] = references.numpy().reshape(expected.shape)[tokens.is_change]
+    is_harmed = harm.find_harmed_rows(values, expected, lengths)
+    by_position = largest.numpy().reshape(len(a), -1)
+    return is_harmed, _find_stale_references(a, tokens, is_harmed, by_position)
+
+
+def _find_stale_references(
+    a: Tensor, tokens: _Tokens, is_harmed: NDArray[np.bool_], largest: NDArray[np.float32]
+) -> list[int]:
+    """Return the rows whose references harm, also by a few huge tokens that a sample would miss.
+
+    ``largest`` [rows, positions] has the largest magnitudes of the references.
+    """
+    width = a.shape[2]
     peaks = largest.max(1)
     # Usually a row is as large as its reference at that peak, which saves a pass over the row.
     at_peaks = np.abs(harm.take_tokens(a, largest.argmax(1)[:, None])).max((1, 2))

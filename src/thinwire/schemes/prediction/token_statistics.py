@@ -33,14 +33,15 @@ class _GrowingTable(Table):
 
     def __init__(self, width: int) -> None:
         super().__init__(1, width)
-        # The zeros of numpy take no memory until they are written to.
-        self._all_sums = torch.from_numpy(np.zeros((SLOTS, width), np.int32))
-        self._all_values = torch.from_numpy(np.zeros((SLOTS, width), np.float32))
+        # These take no memory until they are written to.
+        self._all_sums = torch.empty((SLOTS, width), dtype=torch.int32, device="cpu")
+        self._all_values = torch.empty((SLOTS, width), dtype=torch.float32, device="cpu")
 
     def grow(self, size: int) -> None:
         for whole, rows in ((self._all_sums, self.sums), (self._all_values, self.values)):
             if rows.data_ptr() != whole.data_ptr():  # Loading or a new unit has replaced them.
                 whole[: self.size] = rows
+            whole[self.size : size] = 0
         self.sums = self._all_sums[:size]
         self.values = self._all_values[:size]
         self.counts = torch.nn.functional.pad(self.counts, (0, size - self.size))
@@ -143,6 +144,8 @@ class WeightedExpectations(Expectations):
 
     @tokens.setter
     def tokens(self, statistics: TokenStatistics | None) -> None:
+        if self._learning is not None:  # The memory of its samples may be reused from now on.
+            futures.wait([self._learning])
         self._tokens = statistics
         self._learning = None
 
