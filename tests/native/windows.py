@@ -28,7 +28,7 @@ BUILD = ROOT / "build/windows"
 GCC = "x86_64-w64-mingw32-g++-posix"
 OBJDUMP = "x86_64-w64-mingw32-objdump"
 PACKAGES = "cmake clang lld g++-mingw-w64-x86-64-posix wine wine64"
-FUZZED = 13_000  # a thousand for each of the fuzzer's targets
+FUZZED = 15_000  # a thousand for each of the fuzzer's targets
 
 Wine = Callable[..., str]
 
