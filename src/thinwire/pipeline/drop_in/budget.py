@@ -7,8 +7,10 @@ import math
 from thinwire.schemes import Scheme
 
 #: The bits of a value at a sample's first visit, and of its gradient, with three links.
-_FORWARD_BITS = 3.65
-_BACKWARD_BITS = 3.65
+#: Errors of activations do more harm early in pretraining. ``benchmarks.pipeline.one_line_loss``
+#: measures these bits, which stay within 7.5 together with the token ids.
+_FORWARD_BITS = 4.2
+_BACKWARD_BITS = 3.2
 #: A reference saves so many bits at the second visit, and twice as many afterwards.
 _SAVED = 0.5
 #: The range of the codec ``entropy``.
