@@ -1,6 +1,7 @@
 """An ordinary script of ``torch.distributed.pipelining``, which knows nothing of thinwire."""
 
 import dataclasses
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -11,6 +12,7 @@ from torch.distributed.pipelining import schedules
 from torch.distributed.tensor import DTensor, Shard, parallel
 
 import thinwire as tw
+from thinwire.pipeline.drop_in import neighbours
 
 WIDTH = 64
 POSITIONS = 16
@@ -137,6 +139,11 @@ def build_stages(script, mesh):
 def build_schedule(script, stages):
     kind = getattr(schedules, f"Schedule{script.schedule}")
     return kind(stages[0] if script.schedule in SINGLE else stages, MICROBATCHES, compute_loss)
+
+
+def place_on_host(name):
+    """Make the links that are created inside the block see this name as their machine's."""
+    return mock.patch.object(neighbours, "describe_own_host", return_value=name)
 
 
 def get_weights(module):

@@ -15,9 +15,9 @@ FORWARD_BITS = {
     "int4": (4, 5),
     "int8": (8, 9),
     "delta(int4,first=int8)": (4, 9),
-    "delta(entropy:4,first=entropy:6,second=entropy:5,by=mean)": (0, 6.5),
+    None: (0, 6.5),  # the default, which has most for small messages
 }
-BACKWARD_BITS = {"int4": (4, 5), "int8": (8, 9), "tokenwise:6": (0, 6.5)}
+BACKWARD_BITS = {"int4": (4, 5), "int8": (8, 9), "tokenwise:6": (0, 6.5), None: (0, 6.5)}
 _MAX_BYTES = 30_000_000
 #: These limit the traffic of a case, so that a seed takes about three seconds.
 _USUAL_BYTES = 64e6
@@ -74,8 +74,9 @@ class Case:
     masked_value: float
     outlier_channel: int | None  # of the first token of each row
     is_frozen: bool
-    forward: str
-    backward: str
+    forward: str | None
+    backward: str | None
+    hosts: str  # a letter for each rank
     exits_at_once: bool
     failure: Failure | None
 
@@ -135,6 +136,7 @@ def _draw_pipeline(draw, seed, driver, nbytes):
         is_frozen=draw.random() < 0.2,
         forward=draw.choice(list(FORWARD_BITS)),
         backward=draw.choice(list(BACKWARD_BITS)),
+        hosts="".join(draw.choices(draw.choice(["A", "A", "AB"]), k=ranks)),
         exits_at_once=draw.random() < 0.3,
         failure=failure if draw.random() < 0.5 else None,
     )

@@ -17,6 +17,7 @@ import thinwire as tw
 from tests.distributed.drawn.cases import BACKWARD_BITS, FORWARD_BITS, Loop, draw_case
 from tests.distributed.drawn.drivers import LoopDriver, ScheduleDriver, find_rank
 from tests.distributed.drawn.model import Stage, sketch
+from tests.distributed.own_pipelines import place_on_host
 
 RAW = ("raw", "raw")
 #: A smaller tensor always travels exactly.
@@ -64,7 +65,8 @@ def train(rank, world, case, schemes, folder, failing_tick):
     indices = [index for index in range(case.stages) if find_rank(case, index) == rank]
     modules = {index: Stage(case, index, tick) for index in indices}
     kind = LoopDriver if isinstance(case.driver, Loop) else ScheduleDriver
-    driver = kind(case, modules, schemes)
+    with place_on_host(case.hosts[rank]):
+        driver = kind(case, modules, schemes)
     if failing_tick:
         try:
             # A rank that only sends may be calls ahead of the failure.
@@ -73,7 +75,10 @@ def train(rank, world, case, schemes, folder, failing_tick):
             outcome.failed_at = outcome.failed_at or time.monotonic()
             outcome.error = error if isinstance(error, tw.LinkError) else traceback.format_exc()
         save()
-        # No closed socket may tell the others.
+        # No closed socket may tell the others, unless they wait in torch's own operations.
+        is_schedule = not isinstance(case.driver, Loop)
+        if is_schedule and any(is_fast(case, edge) for edge in range(case.stages - 1)):
+            os._exit(0)
         while len(list(folder.iterdir())) < world:
             time.sleep(0.01)
     else:
@@ -144,12 +149,17 @@ def is_in_doubt(case, call, stage, microbatch):
     return has_other_floats or goes_back or is_first
 
 
+def is_fast(case, edge):
+    ranks = {find_rank(case, stage) for stage in (edge, edge + 1)}
+    return len({case.hosts[rank] for rank in ranks}) < min(len(ranks), len(set(case.hosts)))
+
+
 def check_compression(case, outcomes):
     compressed = {"activation": [], "gradient of activation": []}
     for place, name, rank, sent, received in list_messages(case, outcomes):
         where = f"the {name} of call {place[0]}, stage {place[1]} and micro-batch {place[2]}"
         is_exact = sent.digest == received.digest
-        if name not in compressed or sent.size < MIN_VALUES:
+        if name not in compressed or sent.size < MIN_VALUES or is_fast(case, place[1]):
             assert is_exact, f"{where} has changed"
         elif is_exact:
             assert name == "activation" and is_in_doubt(case, *place), f"{where} is exact"  # noqa: PT018
