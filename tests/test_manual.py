@@ -8,6 +8,7 @@ import re
 import shlex
 import subprocess
 import sys
+import textwrap
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -248,7 +249,7 @@ def run(rank: int, world: int, code: str, before: str = "") -> dict[str, float]:
 
 @pytest.mark.timeout(300)
 def test_the_scripts_of_pipelines_train(pool: Pool) -> None:
-    one_line, simulation, script = blocks("library/pipelines.md")[:3]
+    one_line, _, _, _, simulation, script = blocks("library/pipelines.md")[:6]
     report = "\nshare = links.report()['sent_bytes'] / links.report()['uncompressed_bytes']"
     assert all(found["share"] < 0.22 for found in pool.run(run, one_line + report))
     assert run(0, 1, simulation + report)["share"] < 0.22
@@ -312,6 +313,36 @@ def test_short_pieces_run_where_they_belong(pool: Pool, tmp_path: Path) -> None:
     pool.run(run, blocks("data-parallelism.md")[0], REPLICATED)
     pool.run(run, "\n".join(blocks("other-methods.md")))
     run(0, 1, blocks("codecs.md")[0], "x = torch.randn(3, 50)")
+
+
+PADDED_AND_TIED = """
+import torch.distributed as dist
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+class Embedding(nn.Embedding):
+    def forward(self, tokens, attention_mask):
+        return super().forward(tokens)
+torch.manual_seed(0)
+module = nn.Linear(64, 64, bias=False) if rank else Embedding(64, 64)
+weight, attention_mask = module.weight, torch.arange(96) < torch.arange(2, 96, 12)[:, None]
+tokens = torch.randint(1, 64, (8, 96)) * attention_mask
+schedule = ScheduleGPipe(PipelineStage(module, rank, ranks, torch.device("cpu")), 2, nn.MSELoss())
+"""
+
+
+@pytest.mark.long
+def test_the_pieces_on_fast_links_padding_and_tied_weights_work_together(pool: Pool) -> None:
+    _, plan, padded, tied = blocks("library/pipelines.md")[:4]
+    step = f"if rank == 0:\n{textwrap.indent(padded, '    ')}"
+    step += "else:\n    schedule.step(target=torch.ones(8, 96, 64))\n"
+    create, reduce = tied.split("\n\n")
+    add_up = "total = weight.grad.clone()\ndist.all_reduce(total, group=ends)\n"
+    compare = "error = float((weight.grad - total).norm() / total.norm())"
+    tied = f"if rank in (0, 3):\n{textwrap.indent(add_up + reduce + compare, '    ')}\n"
+    count = "bits = 8 * links.report()['forward_bytes'] / (64 * float(attention_mask.sum()))"
+    code = f"{plan}{create}\n{step}{tied}{count}"
+    by_rank = pool.run(run, code, PADDED_AND_TIED, world_size=4)
+    assert [found["bits"] for found in by_rank] == pytest.approx([0, 3.7, 0, 0], rel=0.15)
+    assert by_rank[0]["error"] < 0.3  # A mean would be off by half.
 
 
 @pytest.mark.long

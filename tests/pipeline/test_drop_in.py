@@ -218,7 +218,7 @@ def test_masks_tables_and_losses_arrive_unchanged(blocked, needs_grad):
 
 def list_digests(coder):
     return [
-        state.digest() for _, link in coder._edges.iter_links() for state in link.states.values()
+        state.digest() for _, link in coder.edges.iter_links() for state in link.states.values()
     ]
 
 

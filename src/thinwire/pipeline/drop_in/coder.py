@@ -65,15 +65,16 @@ class LinkCoder:
         check_seed(seed)
         if type(ram) is not int or ram < 0:
             raise ValueError(f"ram={ram!r} is not a number of bytes, such as 2**30")
-        self._buffers = Buffers()
-        self._edges = Edges(plans, Settings(overhead, seed, ram, self._buffers), cuts, spared)
+        self.buffers: Internal[Buffers] = Buffers()
+        settings = Settings(overhead, seed, ram, self.buffers)
+        self.edges: Internal[Edges] = Edges(plans, settings, cuts, spared)
         # The first stage finds out what any of the edges needs.
         schemes = [EXACT, *list_forward_schemes(plans.usual)]
         neediest = max(schemes, key=lambda one: (len(one.required_context), one.needs_keys))
         self.identifier: Internal[Identifier] = Identifier(neediest)
         self.is_lossless: Internal[bool] = all(one in (EXACT, Value(RAW)) for one in schemes)
         self.origins: Internal[Origins] = Origins()
-        self._lessons = Lessons()
+        self.lessons: Internal[Lessons] = Lessons()
         self._cache_warning = CacheWarning()
         self.warnings: Internal[Warnings] = Warnings()
 
@@ -84,12 +85,12 @@ class LinkCoder:
         with compute_on_host():
             x = x if Flag.ANNOUNCED in label.flags else to_host(x)
             label = self._complete_label(x, peer, label)
-            sender = self._edges.get_sender(peer, name_carrying_stream(label.stream, label.flags))
+            sender = self.edges.get_sender(peer, name_carrying_stream(label.stream, label.flags))
             if Flag.ANNOUNCED in label.flags:
                 return sender.build_announcement(x, label)
             data = sender.build_frame(x, label)
         sender.timers.encode_s += time.perf_counter() - start
-        self._edges.check_streams()
+        self.edges.check_streams()
         if Flag.TRAINING in label.flags and label.stream.direction == Direction.FORWARD:
             self._check_cache(sender, label.stream.number)
         return data
@@ -110,7 +111,7 @@ class LinkCoder:
         label = label.add_flags(Flag.AWAITS_GRADIENT) if is_forward else label
         if Flag.ANNOUNCED in label.flags:
             return label
-        scheme = self._edges.get_sender(peer, label.stream).scheme
+        scheme = self.edges.get_sender(peer, label.stream).scheme
         if is_forward and label.samples is None and needs_samples(scheme):
             self.warnings.log_once(_LACKS_SAMPLES, scheme)
             return label
@@ -121,7 +122,7 @@ class LinkCoder:
         if store is None:
             return
         # If an earlier link's cache is as large, its sender warns for all ranks.
-        if all(other.nbytes < store.nbytes for other in self._edges.list_stores(sender.edge)):
+        if all(other.nbytes < store.nbytes for other in self.edges.list_stores(sender.edge)):
             self._cache_warning.check(sender.scheme, [store])
 
     @internal
@@ -133,11 +134,11 @@ class LinkCoder:
         Raises ValueError if the frame is invalid, or does not fit ``into``.
         """
         start = time.perf_counter()
-        receiver = self._edges.get_receiver(peer, name_carrying_stream(*read_place(place)))
+        receiver = self.edges.get_receiver(peer, name_carrying_stream(*read_place(place)))
         with compute_on_host():
             decoded = receiver.read_frame(place, sections, into)
         receiver.timers.decode_s += time.perf_counter() - start
-        self._edges.check_streams()
+        self.edges.check_streams()
         return decoded
 
     @internal
@@ -147,20 +148,21 @@ class LinkCoder:
         check_size(arrival, into)
         if values is not None:
             into.data.copy_(values.view(into.shape))  # As in torch, autograd sees no change.
-            self._buffers.release(values)
+            self.buffers.release(values)
         if lesson is not None:
-            self._lessons.add(lesson)
+            self.lessons.add(lesson)
         self.origins.add(into, peer, arrival)
         return arrival
 
     @internal
     def end_step(self) -> None:
         """Let the senders learn from the gradients that were delivered."""
-        self._finish_encoding()
+        self.finish_encoding()
         with compute_on_host():
-            self._lessons.teach()
+            self.lessons.teach()
 
-    def _finish_encoding(self) -> None:
+    @internal
+    def finish_encoding(self) -> None:
         """Wait until no thread encodes."""
 
     def report(self) -> dict[str, float]:
@@ -184,11 +186,11 @@ class LinkCoder:
             ``backward_0_waiting_seconds``. A link's sender has ``forward_0_error`` too, which is
             the norm of the error over that of the tensor. It is measured in every 32nd message.
         """
-        self._finish_encoding()
+        self.finish_encoding()
         totals: collections.Counter[str] = collections.Counter()
         costs: dict[str, float] = collections.defaultdict(float)
-        for peer, link in self._edges.iter_links():
-            name = "exact" if self._edges.is_off(peer, link.edge) else _NAMES[link.direction]
+        for peer, link in self.edges.iter_links():
+            name = "exact" if self.edges.is_off(peer, link.edge) else _NAMES[link.direction]
             is_used = name != "exact" and link.timers != Timers()
             prefixes = ["", f"{name}_{link.edge}_"] if is_used else [""]
             for prefix in prefixes:
@@ -199,7 +201,7 @@ class LinkCoder:
                 totals[f"{name}_bytes"] += link.totals["sent_bytes"]
                 if is_used and link.error is not None:
                     costs[f"{name}_{link.edge}_error"] = link.error
-        totals["cache_bytes"] = sum(store.nbytes for store in self._edges.list_stores())
+        totals["cache_bytes"] = sum(store.nbytes for store in self.edges.list_stores())
         sizes = [f"{name}_bytes" for name in ("sent", "uncompressed", *_NAMES.values(), "cache")]
         counts = {key: totals[key] for key in (*sizes, "rows", "revisits")}
         return {**counts, "coding_seconds": 0.0, "waiting_seconds": 0.0, **costs}
@@ -215,7 +217,7 @@ class LinkCoder:
         # A checkpoint treats a tuple as one value. Tensors would have to have their sizes already
         # before they are loaded.
         with compute_on_host():
-            return {_name_rank(): self._edges.save()}
+            return {_name_rank(): self.edges.save()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore this rank's state. All ranks must load theirs, from the same checkpoint.
@@ -233,7 +235,7 @@ class LinkCoder:
         self.end_step()
         try:
             with compute_on_host():
-                self._edges.load(state[_name_rank()])
+                self.edges.load(state[_name_rank()])
         except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
             raise ValueError(
                 f"this is not a state of the links of {_name_rank()}: {error!r}"

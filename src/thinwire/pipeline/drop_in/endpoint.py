@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.data_parallel.reducer import connect
+from thinwire.native.threads import use_spare_cores
 from thinwire.network import Transport, TransportError
 from thinwire.pipeline.assembly import group_ranks
 from thinwire.pipeline.drop_in.coder import LinkCoder
@@ -34,7 +35,7 @@ from thinwire.pipeline.plan import Plan
 from thinwire.pipeline.tensors import compute_on_host
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import get_group_timeout
-from thinwire.utils.compatibility import internal
+from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import LinkError, get_reason
 
 #: The version of the messages. Ranks with different ones would wait for each other.
@@ -139,6 +140,7 @@ class Endpoint(LinkCoder):
         if dist.is_initialized():
             self._ranks = group_ranks(group)
         address = self._transport.address
+        self.address: Internal[int] = address
         self._rank = self._ranks[address]
 
         # The settings are compared before they are checked, so that no rank fails alone.
@@ -177,9 +179,16 @@ class Endpoint(LinkCoder):
     @internal
     def leaves_to_torch(self, rank: int, edge: int) -> bool:
         """Return whether a schedule's own operations carry the tensors of an edge to a rank."""
-        peer = self._find_peer(rank)
-        carriers = {self._neighbours[one].carrier for one in (peer, self._transport.address)}
-        return self._edges.is_off(peer, edge) and len(carriers) == 1 and all(carriers)
+        peer = self.find_peer(rank)
+        carriers = {self._neighbours[one].carrier for one in (peer, self.address)}
+        return self.edges.is_off(peer, edge) and len(carriers) == 1 and all(carriers)
+
+    def _start_thread(self, worker: Worker, device: torch.device) -> None:
+        """Give a worker a thread, whose kernels share the cores that the stages leave idle."""
+        host = self._neighbours[self.address].host
+        in_group = sum(other.host == host for other in self._neighbours)
+        local_ranks = max(in_group, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
+        worker.start(functools.partial(use_spare_cores, device, local_ranks))
 
     # Sending.
 
@@ -187,7 +196,7 @@ class Endpoint(LinkCoder):
     def start_send(self, x: Tensor, dst: int, label: Label) -> Send:
         """Start to send a tensor, which may be changed at once."""
         with self.broadcast_errors(f"to rank {dst}"):
-            peer = self._find_peer(dst)
+            peer = self.find_peer(dst)
             outbox = self._outboxes[peer]
             stream = name_carrying_stream(label.stream, label.flags)
             with self._count_waiting(peer, stream):
@@ -207,11 +216,11 @@ class Endpoint(LinkCoder):
         elif not (worker.has_thread or is_slow(x)):
             job = functools.partial(send, x)
         elif x.is_cpu or type(x) is not Tensor:
-            worker.start()
-            copy = self._buffers.take(x.shape, x.dtype).copy_(x)
+            self._start_thread(worker, x.device)
+            copy = self.buffers.take(x.shape, x.dtype).copy_(x)
             job = functools.partial(send, copy, is_buffer=True)
         else:
-            worker.start()
+            self._start_thread(worker, x.device)
             (on_host,), copied = devices.download([x])
             assert on_host is not None
             job = functools.partial(send, on_host, copied)
@@ -233,7 +242,7 @@ class Endpoint(LinkCoder):
                 copied.synchronize()
             data = self.encode(x, peer, label)
             if is_buffer:
-                self._buffers.release(x)
+                self.buffers.release(x)
             return self._mailbox.send(peer, data)
         except Exception as error:  # The caller may be waiting for the answer to this message.
             self._mailbox.fail(error)
@@ -252,7 +261,8 @@ class Endpoint(LinkCoder):
         for outbox in list(self._outboxes.values()):
             self.finish_send(outbox.sends[-1])
 
-    def _finish_encoding(self) -> None:
+    @internal
+    def finish_encoding(self) -> None:
         outboxes = list(self._outboxes.values())
         futures.wait([send.number for outbox in outboxes for send in list(outbox.sends)])
 
@@ -260,25 +270,25 @@ class Endpoint(LinkCoder):
     def _count_waiting(self, peer: int, stream: Stream) -> Iterator[None]:
         start = time.perf_counter()
         yield
-        self._edges.get_sender(peer, stream).timers.wait_s += time.perf_counter() - start
+        self.edges.get_sender(peer, stream).timers.wait_s += time.perf_counter() - start
 
     # Receiving.
 
     @internal
-    def promise_receives(self, src: int, lane: Lane, count: int) -> None:
-        """Let so many messages of this step be decoded before their receives are started."""
-        inbox = self._inboxes[self._find_peer(src), lane]
-        inbox.worker.start()
+    def promise_receives(self, into: Tensor, src: int, lane: Lane, count: int) -> None:
+        """Let so many messages of this step, for tensors like ``into``, be decoded ahead."""
+        inbox = self._inboxes[self.find_peer(src), lane]
+        self._start_thread(inbox.worker, into.device)
         inbox.promised += count
 
     @internal
     def start_receive(self, into: Tensor, src: int, lane: Lane, is_announced: bool) -> Receive:
         """Take a place in the order of the messages from ``src``."""
         with self.broadcast_errors():
-            receive = Receive(into, self._find_peer(src), lane, is_announced)
+            receive = Receive(into, self.find_peer(src), lane, is_announced)
         inbox = self._inboxes[receive.peer, lane]
         if is_slow(into) and not is_announced:
-            inbox.worker.start()
+            self._start_thread(inbox.worker, into.device)
         if len(inbox.decodings) == len(inbox.receives):
             self._start_decoding(receive.peer, lane, into)
         inbox.receives.append(receive)
@@ -300,11 +310,12 @@ class Endpoint(LinkCoder):
     @internal
     def finish_receive(self, receive: Receive) -> Arrival:
         """Complete a receive and all that are ahead of it."""
-        self._complete_receives(receive)
+        self.complete_receives(receive)
         assert receive.arrival is not None
         return receive.arrival
 
-    def _complete_receives(self, last: Receive) -> list[tuple[Receive, Arrival]]:
+    @internal
+    def complete_receives(self, last: Receive) -> list[tuple[Receive, Arrival]]:
         """Complete the receives up to ``last``, and return those that were not complete yet."""
         peer = last.peer
         inbox = self._inboxes[peer, last.lane]
@@ -325,7 +336,7 @@ class Endpoint(LinkCoder):
                 inbox.decodings.popleft()
                 completed.append((first, first.arrival))
                 stream = name_carrying_stream(first.arrival.stream, first.arrival.flags)
-                self._edges.get_receiver(peer, stream).timers.wait_s += time.perf_counter() - start
+                self.edges.get_receiver(peer, stream).timers.wait_s += time.perf_counter() - start
         return completed
 
     # Waiting for other ranks, and telling them of a failure.
@@ -342,12 +353,13 @@ class Endpoint(LinkCoder):
     @internal
     def meet_all(self) -> None:
         """Wait until all ranks call this, or one has failed. Only neighbours need a connection."""
-        place = self._transport.address
+        place = self.address
         for peer in (place - 1, place + 1, place + 1, place - 1):
             if 0 <= peer < len(self._ranks):
                 self.meet(peer)
 
-    def _find_peer(self, rank: int) -> int:
+    @internal
+    def find_peer(self, rank: int) -> int:
         """Return the transport's address of a global rank."""
         if rank == self._rank or rank not in self._ranks:
             others = [other for other in self._ranks if other != self._rank]
@@ -361,7 +373,7 @@ class Endpoint(LinkCoder):
         """Raise LinkError if one of the ``ranks`` is lost, after torch's operations have failed."""
         for rank in ranks if self._failure is None else ():
             with self.broadcast_errors(f"from rank {rank}"):
-                self._mailbox.check_connection(self._find_peer(rank))
+                self._mailbox.check_connection(self.find_peer(rank))
 
     @contextlib.contextmanager
     @internal

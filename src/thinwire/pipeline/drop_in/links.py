@@ -116,7 +116,7 @@ class Links(Endpoint):
         super().__init__(group, choice, ram, seed, deadline, transport, stages)
         self._group = group
         self._has_schedule = stages is not None
-        self._labeller = Labeller(self._transport.address, self.origins, self.warnings)
+        self._labeller = Labeller(self.address, self.origins, self.warnings)
         #: The group that the caller has named, by the function and the global rank of the peer.
         self._groups: dict[tuple[str, int], dist.ProcessGroup] = {}
         #: The micro-batch of the latest activation in training.
@@ -266,7 +266,7 @@ class Links(Endpoint):
             self._check_matching("to", dst, group, tag)
             if kind is not None and kind not in typing.get_args(TensorKind):
                 raise ValueError(f"kind={kind!r} is not one of {typing.get_args(TensorKind)}")
-            label = self._labeller.label(tensor, self._find_peer(dst), kind)
+            label = self._labeller.label(tensor, self.find_peer(dst), kind)
             self._follow_steps(label)
         operation = None
         if self._suits_torch(tensor, dst):
@@ -292,11 +292,11 @@ class Links(Endpoint):
 
     def _suits_torch(self, tensor: Tensor, rank: int) -> bool:
         """Return whether torch carries a tensor. Over gloo, the links do that just as fast."""
-        is_spared = self._find_peer(rank) in self._edges.spared and dist.is_initialized()
+        is_spared = self.find_peer(rank) in self.edges.spared and dist.is_initialized()
         return is_spared and placement.sends_directly(self._group, tensor.device.type)
 
     def _follow_receive(self, receive: Receive) -> None:
-        completed = self._complete_receives(receive)
+        completed = self.complete_receives(receive)
         for one, arrival in completed:
             self._labeller.gradients.add(one.into, one.peer, arrival)
         assert receive.arrival is not None
@@ -308,7 +308,7 @@ class Links(Endpoint):
     def _follow_steps(self, label: Label) -> None:
         """End a step before an activation if the gradient of the one before it has come back."""
         if label.stream.direction == Direction.FORWARD and label.is_training:
-            if self._lessons.has_samples(self._latest) or self._lessons.backlog >= MAX_LESSONS:
+            if self.lessons.has_samples(self._latest) or self.lessons.backlog >= MAX_LESSONS:
                 self.end_step()
             self._latest = label.samples
 

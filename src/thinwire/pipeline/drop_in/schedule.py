@@ -235,7 +235,7 @@ class _StageHooks:
         tensors = [op.tensor for op in ops if op not in left]
         fits = all(2 * op.tensor.numel() <= MAX_UNASKED_VALUES for op in ops)
         for op in ops if fits and any(map(is_slow, tensors)) else ():
-            self.links.promise_receives(op.peer, lane, microbatches)
+            self.links.promise_receives(op.tensor, op.peer, lane, microbatches)
         return [self.links.start_receive(op.tensor, op.peer, lane, op in left) for op in ops]
 
     def get_fwd_recv_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:

@@ -158,7 +158,7 @@ class SimulatedLinks(LinkCoder):
         version = sum(map(get_version, weights))
         has_stepped = version != self._version or all(x.grad is None for x in weights)
         self._version = version
-        backlog = self._lessons.backlog
+        backlog = self.lessons.backlog
         self._takes_steps |= has_stepped and backlog > 0
         if has_stepped or backlog >= (MAX_LESSONS if self._takes_steps else _MICROBATCHES):
             self.end_step()
@@ -194,7 +194,7 @@ class SimulatedLinks(LinkCoder):
         if self._samples is not None:
             edge += len(self._names) * self._calls[index]
             self._calls[index] += 1
-        if self._edges.is_off(0, edge):
+        if self.edges.is_off(0, edge):
             return output
         leaves, structure = tree_flatten(output)
         places = [place for place, x in enumerate(leaves) if isinstance(x, Tensor)]

@@ -47,13 +47,14 @@ class Worker:
         """Whether ``start`` was called."""
         return self._thread is not None
 
-    def start(self) -> None:
-        """Run all jobs in a thread from now on."""
+    def start(self, initialize: Callable[[], None]) -> None:
+        """Run all jobs in a thread from now on, which first calls ``initialize``."""
         with self._lock:
             if self._thread is None:
                 # An executor's thread would keep a process that has failed from ending.
-                self._thread = threading.Thread(target=self._work, name="thinwire-coder")
-                self._thread.daemon = True
+                self._thread = threading.Thread(
+                    target=self._work, args=[initialize], name="thinwire-coder", daemon=True
+                )
                 self._thread.start()
 
     def add(self, function: Callable[[], Result]) -> futures.Future[Result]:
@@ -82,6 +83,7 @@ class Worker:
             job.run()
         return job is not None
 
-    def _work(self) -> None:
+    def _work(self, initialize: Callable[[], None]) -> None:
+        initialize()
         while self._run_next():
             pass
