@@ -15,9 +15,10 @@ _FEW = 0.01
 
 
 class CacheWarning:
-    """Looks at the cache of a link once, when it has become large."""
+    """Looks at the cache of a link once, when it has become large. ``remedy`` turns it off."""
 
-    def __init__(self) -> None:
+    def __init__(self, remedy: str) -> None:
+        self._remedy = remedy
         self._has_looked = False
 
     def check(self, scheme: Scheme, stores: Collection[ReferenceStore]) -> None:
@@ -31,7 +32,6 @@ class CacheWarning:
         if revisited < _FEW * len(visits):
             _LOG.warning(
                 "%s has cached %d MB for %d rows, of which %d have returned. If rows don't return "
-                "in later epochs either, as with a loader that repacks them, a scheme without a "
-                "cache such as predicted(entropy:4,by=mean) saves this memory",
-                *(scheme, nbytes // 10**6, len(visits), revisited),
+                "in later epochs either, as with a loader that repacks them, %s saves this memory",
+                *(scheme, nbytes // 10**6, len(visits), revisited, self._remedy),
             )

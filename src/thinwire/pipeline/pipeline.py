@@ -253,7 +253,7 @@ class Pipeline:
         self._references = LinkReferences(
             self._ends, storage, rows, self.timers, self.link_schemes.needs_reference_sync
         )
-        self._cache_warning = CacheWarning()
+        self._cache_warning = CacheWarning("a scheme such as predicted(entropy:4,by=mean)")
         self._watched_link = None if samples_return else self._find_first_cache()
         self._expectations = LearnedExpectations(self._ends)
         self._gradients.tied.warn(self._ends, self.n_microbatches)

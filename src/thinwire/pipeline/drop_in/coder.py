@@ -75,7 +75,7 @@ class LinkCoder:
         self.is_lossless: Internal[bool] = all(one in (EXACT, Value(RAW)) for one in schemes)
         self.origins: Internal[Origins] = Origins()
         self.lessons: Internal[Lessons] = Lessons()
-        self._cache_warning = CacheWarning()
+        self._cache_warning = CacheWarning("ram=0")
         self.warnings: Internal[Warnings] = Warnings()
 
     @internal

@@ -24,7 +24,10 @@ from thinwire.pipeline.edge.encoder import MAX_UNANSWERED
 from thinwire.pipeline.tensors import is_compressible, is_mask
 from thinwire.utils._torch_internals import TorchDispatchMode, list_tensors
 
-_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+#: By the bytes of a float, the dtypes of its bits and of their sum, which may wrap around.
+_INTEGERS = {2: (torch.int16, torch.int32), 4: (torch.int32, torch.int64), 8: (torch.int64,) * 2}
+#: A sum first converts all of its values, which takes ten times as long outside the CPU's cache.
+_SUMMED = 1 << 18
 
 
 class Weights(enum.IntEnum):
@@ -97,8 +100,11 @@ class Origins:
 
 def compute_checksum(x: Tensor) -> Tensor:
     """Return a sum over the bits of a float tensor, which is the same for any order of values."""
+    values = local(x.detach()).reshape(-1)
+    parts = values.split(_SUMMED) if values.is_cpu else [values]
+    bits, total = _INTEGERS[x.itemsize]
     # Adding zero removes the sign of a zero, as accumulating a gradient does.
-    return (local(x.detach()) + 0).view(_INTEGERS[x.itemsize]).sum(dtype=torch.int64)
+    return torch.stack([(part + 0).view(bits).sum(dtype=total) for part in parts]).sum(dtype=total)
 
 
 def iter_live_tensors(like: Tensor) -> Iterator[Tensor]:
