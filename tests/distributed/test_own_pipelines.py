@@ -88,6 +88,26 @@ def test_evaluation_changes_nothing_of_the_training(pool):
     assert [one["weights"] for (one,) in quiet] == [one["weights"] for (one,) in evaluated]
 
 
+def pad_one_step(rank, world):
+    """Return for two steps how many positions have arrived, of which only the first has lengths."""
+    training = Training(Script("GPipe"), RAW)
+    counts = []
+    training.model[0].register_forward_pre_hook(
+        lambda _, inputs: counts.append(int(inputs[0].any(-1).sum()))
+    )
+    for batch, lengths in zip(own.list_batches(0), ([5] * own.BATCH, None), strict=True):
+        training.links.see(batch[0], lengths)
+        training.call(training.schedule.step, batch)
+    return counts[-2 * own.MICROBATCHES :]
+
+
+@pytest.mark.long
+def test_lengths_hold_on_all_links_and_only_for_their_step(pool):
+    rows = own.BATCH // own.MICROBATCHES
+    expected = [rows * 5] * own.MICROBATCHES + [rows * own.POSITIONS] * own.MICROBATCHES
+    assert pool.run(pad_one_step, world_size=3)[1:] == [expected] * 2
+
+
 def record_start(rank, world):
     """Stages on the meta device stand for those on a GPU, whose tensors gloo can't send either."""
     stage = pipelining.PipelineStage(

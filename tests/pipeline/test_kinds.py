@@ -55,6 +55,42 @@ def compute(x=None):
     return nn.Linear(WIDTH, WIDTH)(torch.randn(SHAPE) if x is None else x)
 
 
+def see_padded(links, length):
+    tokens = (TOKENS + 1) * (torch.arange(POSITIONS) < length)
+    links.see(tokens, lengths=[length] * ROWS)
+
+
+@pytest.mark.parametrize("is_ahead", [False, True])
+def test_a_middle_stage_leaves_out_padding_only_if_it_knows_its_micro_batch(is_ahead):
+    links = connect(3, "raw", "raw")
+    received = [torch.empty(SHAPE) for _ in range(3)]
+    for length in (20, 10, 5):
+        see_padded(links[0], length)
+        links[0].send(compute(), 1)
+    for x in received[:is_ahead]:
+        links[1].recv(x, 0)
+    for number, length in enumerate((20, 10, 5)):
+        for x in received[number + is_ahead :][:1]:
+            links[1].recv(x, 0)
+        links[1].send(hidden := compute(received[number]), 2, kind="activation")
+        links[2].recv(y := torch.empty(SHAPE), 1)
+        assert torch.equal(y[:, :length], hidden[:, :length])
+        assert y[:, length:].any() == is_ahead
+
+
+def test_a_gradient_that_is_taken_for_that_of_a_shorter_micro_batch_loses_nothing():
+    links = connect(2, "raw", "raw")
+    for length in (5, 20):
+        see_padded(links[0], length)
+        links[0].send(compute(), 1)
+        links[1].recv(torch.empty(SHAPE), 0)
+    for length in (20, 5):
+        gradient = torch.randn(SHAPE) * (torch.arange(POSITIONS) < length)[:, None]
+        links[1].send(gradient, 0, kind="gradient")
+        links[0].recv(y := torch.empty(SHAPE), 1)
+        assert torch.equal(y, gradient)
+
+
 HANDED_OVER = {
     "attached": lambda x: x,
     "detached": torch.Tensor.detach,

@@ -93,6 +93,8 @@ class Labeller:
         self._alone: dict[tuple[_Slot, int], bool] = {}
         #: The number of values of the latest tensors that have begun a micro-batch.
         self._input_sizes: collections.deque[int] = collections.deque(maxlen=MAX_UNANSWERED)
+        #: The number of micro-batches that were received, and have not been sent on.
+        self._unsent = 0
         #: The slots whose first tensor in training had no original.
         self._searched_in_vain: set[_Slot] = set()
 
@@ -113,6 +115,7 @@ class Labeller:
         if not arrival.is_part_of_microbatch or arrival.stream.number or arrival is before.arrival:
             return
         self._input_sizes.append(arrival.size)
+        self._unsent += 1
         if before.is_seen and not before.floats:
             return
         self.resume_microbatch(peer, arrival, is_seen=False)
@@ -187,6 +190,10 @@ class Labeller:
     def _label_activation(self, is_training: bool) -> Label:
         microbatch = self._microbatch
         stream = Stream(Direction.FORWARD, microbatch.edge, microbatch.activations)
+        if microbatch.source is not None and not microbatch.activations:
+            if microbatch.samples is not None and self._unsent > 1 and not microbatch.is_seen:
+                microbatch.samples = microbatch.samples.keep_padding()
+            self._unsent = max(self._unsent - 1, 0)
         if microbatch.is_named:
             microbatch.floats += 1
             microbatch.activations += 1

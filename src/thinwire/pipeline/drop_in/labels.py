@@ -95,7 +95,7 @@ class Arrival:
 class Label(NamedTuple):
     """What the links know of a tensor that is to be sent.
 
-    ``answers`` is the activation whose gradient it is.
+    ``answers`` is the activation whose gradient it is. If that ``is_guessed``, it may be another.
     """
 
     stream: Stream = UNCOMPRESSED
@@ -103,6 +103,7 @@ class Label(NamedTuple):
     is_training: bool = False
     flags: Flag = NO_FLAGS
     answers: Arrival | None = None
+    is_guessed: bool = False
 
     def add_flags(self, flags: Flag) -> Label:
         """Return a copy that also has these flags."""

@@ -48,6 +48,14 @@ class Layout(NamedTuple):
             return (math.prod(self.shape[1:]),) * self.shape[0]
         return tuple(length * self.shape[2] for length in self.padding.list_lengths())
 
+    def cover(self, x: Tensor) -> Layout:
+        """Return this layout if it leaves out only zeros of ``x``, or else one that sends all."""
+        padding = self.padding
+        if padding is None or padding.is_sent:
+            return self
+        is_lost = self.view_rows(x)[~padding.mark_samples()].any()
+        return self._replace(padding=padding._replace(is_sent=bool(is_lost)))
+
     def view_rows(self, x: Tensor) -> Tensor:
         """Return a tensor of the right size with its rows first, as a view if it is contiguous."""
         if not self.is_transposed:

@@ -267,6 +267,7 @@ class Links(Endpoint):
             if kind is not None and kind not in typing.get_args(TensorKind):
                 raise ValueError(f"kind={kind!r} is not one of {typing.get_args(TensorKind)}")
             label = self._labeller.label(tensor, self.find_peer(dst), kind)
+            label = label._replace(is_guessed=True)
             self._follow_steps(label)
         operation = None
         if self._suits_torch(tensor, dst):

@@ -45,6 +45,12 @@ class Samples(NamedTuple):
     tokens: Tensor | None = None
     padding: Padding | None = None
 
+    def keep_padding(self) -> Samples:
+        """Return these samples for activations that may be of others, and so must lose nothing."""
+        if self.padding is None or self.padding.is_sent:
+            return self
+        return self._replace(padding=self.padding._replace(is_sent=True))
+
 
 def needs_samples(scheme: Scheme) -> bool:
     """Return whether a scheme has any use for the samples."""

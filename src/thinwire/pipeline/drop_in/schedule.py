@@ -199,6 +199,8 @@ class _StageHooks:
         self.arguments = arguments
         self.links = links
         self._samples = samples
+        ranks = stage.stage_index_to_group_rank
+        self._is_first_of_rank = stage.group_rank not in map(ranks.get, range(stage.stage_index))
         self._finder = ActivationFinder(links.origins)
         # These are by micro-batch.
         self._inputs: dict[int, list[Receive]] = collections.defaultdict(list)
@@ -258,6 +260,8 @@ class _StageHooks:
     ) -> Any:
         receives = self._inputs.pop(fwd_chunk_id, [])
         self._arrivals[fwd_chunk_id] = [self.links.finish_receive(one) for one in receives]
+        if self._is_first_of_rank:  # An earlier step's padding would cost this one its tokens.
+            self._samples.pop(fwd_chunk_id, None)
         for arrival in self._arrivals[fwd_chunk_id]:
             if arrival.samples is not None:
                 self._samples[fwd_chunk_id] = arrival.samples

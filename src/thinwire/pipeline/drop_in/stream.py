@@ -190,9 +190,10 @@ class StreamSender(StreamEnd, Encoder):
         number = label.stream.number
         # With tensor parallelism, a gradient may be sharded otherwise than its activation.
         answers = label.answers if label.answers is not None and label.answers.fits(x) else None
-        is_forward = self.direction == Direction.FORWARD
-        layout = find_layout(x, label.samples if is_forward else None, self.scheme)
-        layout = layout if answers is None else answers.layout
+        if answers is None:
+            layout = find_layout(x, None if label.stream.is_exact else label.samples, self.scheme)
+        else:
+            layout = answers.layout.cover(x) if label.is_guessed else answers.layout
         progress = self.begin_message(number, label.flags)
         visit = self.make_visit(number, progress.count, layout, label.samples)
 
@@ -229,7 +230,7 @@ class StreamSender(StreamEnd, Encoder):
         except NonFiniteError:  # The caller's loss scaler has to see these values.
             return EXACT.sender().encode(x, 0, visit), label.flags | Flag.UNFIT
         if state.measuring:
-            self.error = 0.0 if state.sent is None else _measure_error(x, state.sent, visit)
+            self.error = None if state.sent is None else _measure_error(x, state.sent, visit)
             state.measuring = False
             state.sent = None
             state.gained.clear()
@@ -307,9 +308,7 @@ class StreamReceiver(StreamEnd, Decoder):
             y, visit = self._decode_rows(place, values, arrival, out)
             if is_arranged or y.data_ptr() != out.data_ptr():
                 layout.restore(y.to(out.dtype), result)
-            lesson = (
-                None if Flag.UNFIT in arrival.flags else self._observe(place, arrival, y, visit)
-            )
+            lesson = self._observe(place, arrival, y, visit)
         return Decoded(arrival, None if is_direct else result, lesson)
 
     def _read_arrival(
@@ -350,6 +349,8 @@ class StreamReceiver(StreamEnd, Decoder):
 
     def _observe(self, place: Place, arrival: Arrival, y: Tensor, visit: Visit) -> Lesson | None:
         """Show a tensor to the other link of the edge, which answers it or was answered by it."""
+        if Flag.UNFIT in arrival.flags:
+            return None
         if Flag.AWAITS_GRADIENT in arrival.flags:
             self.listener(0, arrival.microbatch, y, visit)
         lesson = self.lessons.pop(place.run, None)
