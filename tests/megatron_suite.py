@@ -122,8 +122,8 @@ def test_an_evaluation_sends_compressed_activations_and_no_gradients(layout, ran
 
     edges = layout.ranks * layout.chunks - 1
     values = edges * example.HELD_OUT * example.LENGTH * example.WIDTH
-    # A first visit takes 6 bits a value, and a little more for scales and headers.
-    assert 6 <= 8 * count("forward_bytes") / values < 8
+    # A first visit takes 3.7 bits a value with two ranks and 4 with three, and its tokens.
+    assert 3.6 <= 8 * count("forward_bytes") / values < 4.3
     assert count("backward_bytes") == 0
 
 
