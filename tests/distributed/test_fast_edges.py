@@ -47,7 +47,7 @@ def test_samples_cross_an_edge_that_is_left_to_torch(pool):
     by_rank = [one for (one,) in pool.run(train, script, {"forward": SECOND}, world_size=3)]
     assert [one["weights"] for one in by_rank] == simulate(script, 3, {"forward": SECOND})
     first, middle, _ = (one["reports"][-1] for one in by_rank)
-    assert first["uncompressed_bytes"] == 0
+    assert 0 < first["sent_bytes"] == first["uncompressed_bytes"] < middle["forward_bytes"]
     assert middle["revisits"] == own.SAMPLES
 
 
@@ -104,12 +104,14 @@ def exchange_in_a_batch(rank, world):
         works = links.batch_isend_irecv([dist.P2POp(*one, 1 - rank) for one in operations])
     for work in works:
         work.wait()
-    return torch.equal(received, sent[1 - rank]), links.report()["uncompressed_bytes"]
+    return torch.equal(received, sent[1 - rank]), links.report()["sent_bytes"] < sent[
+        rank
+    ].nbytes / 4
 
 
 @pytest.mark.long
 def test_torch_carries_a_batch_of_tensors_with_any_strides(pool):
-    assert pool.run(exchange_in_a_batch) == [(True, 0), (True, 0)]
+    assert pool.run(exchange_in_a_batch) == [(True, True)] * 2
 
 
 def fail_and_exit(rank, world):

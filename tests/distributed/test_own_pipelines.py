@@ -95,8 +95,9 @@ def pad_one_step(rank, world):
     training.model[0].register_forward_pre_hook(
         lambda _, inputs: counts.append(int(inputs[0].any(-1).sum()))
     )
-    for batch, lengths in zip(own.list_batches(0), ([5] * own.BATCH, None), strict=True):
-        training.links.see(batch[0], lengths)
+    batch = own.list_batches(0)[0]
+    training.links.see(batch[0], [5] * own.BATCH)
+    for _ in range(2):
         training.call(training.schedule.step, batch)
     return counts[-2 * own.MICROBATCHES :]
 

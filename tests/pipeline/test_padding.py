@@ -182,10 +182,23 @@ def test_wrong_lengths_are_refused(lengths):
         links.see(pad([3, 2], 12)[0], lengths)
 
 
-def test_lengths_that_the_mask_contradicts_are_refused():
-    _, links = build()
-    with pytest.raises(ValueError, match="the attention mask has tokens beyond these lengths"):
-        links.see(pad([3, 8], 12), [3, 7])
+@pytest.mark.parametrize("has_mask", [False, True])
+def test_rows_that_are_padded_on_both_sides_lose_no_token(has_mask):
+    model, links = build("raw", "raw")
+    tokens, _ = pad([9, 12, 5], 16)
+    tokens = torch.stack([row.roll(shift) for row, shift in zip(tokens, (3, 0, 1), strict=True)])
+    mask = tokens != PAD
+    links.see(tokens, lengths=mask.sum(1))
+    y = model(tokens, attention_mask=mask if has_mask else None)
+    assert torch.equal(y, model.sent * mask[..., None] if has_mask else model.sent)
+
+
+def test_a_length_may_include_the_padding_that_predicts_the_first_token():
+    model, links = build("raw", "raw")
+    tokens, mask = pad([3, 8], 12, "left")
+    links.see(tokens, lengths=[4, 9])
+    is_needed = mask | mask.roll(-1, 1)
+    assert torch.equal(model(tokens, attention_mask=mask), model.sent * is_needed[..., None])
 
 
 @pytest.mark.parametrize("spec", [None, "delta(int8)", "ef(int8)", "predicted(int8,by=token)"])

@@ -123,3 +123,9 @@ def test_plans_that_are_known_to_do_harm_are_warned_of(
     messages = [record.getMessage() for record in caplog.records]
     assert len(messages) == (0 if said is None else 1)
     assert said is None or said in messages[0]
+
+
+@pytest.mark.parametrize("edges", [{1: "off"}, [1], {0: ("int8",)}])
+def test_an_edge_needs_a_pair_of_schemes(edges):
+    with pytest.raises(tw.SpecError, match="needs a forward and a backward scheme for each edge"):
+        tw.Plan(edges=edges)

@@ -91,6 +91,11 @@ class Plan:
     tied: str | None = None
 
     def __post_init__(self) -> None:
+        if not isinstance(self.edges, Mapping) or not all(map(_is_pair, self.edges.values())):
+            raise SpecError(
+                f"edges={self.edges!r} needs a forward and a backward scheme for each edge, as in "
+                "{1: ('off', 'off')}"
+            )
         for pair in [(self.forward, self.backward), *self.edges.values()]:
             if (pair[0] == OFF) != (pair[1] == OFF):
                 raise SpecError(
@@ -128,6 +133,10 @@ class Plan:
         """Return the (forward, backward) schemes of an edge; None if it is off."""
         forward, backward = self.edges.get(edge, (self.forward, self.backward))
         return None if forward == OFF else (scheme(forward), scheme(backward))
+
+
+def _is_pair(specs: object) -> bool:
+    return isinstance(specs, tuple | list) and len(specs) == 2
 
 
 def _check_pair(forward: Scheme, backward: Scheme) -> None:

@@ -168,7 +168,8 @@ class LinkCoder:
     def report(self) -> dict[str, float]:
         """Return what this rank has sent since the links were created, and what that has cost.
 
-        Evaluation is included. Tensors that travel with torch's own operations are not.
+        Evaluation is included. Of a tensor that travels with torch's own operations, only the small
+        message that announces it is counted.
 
         Returns:
             A flat dictionary of numbers. ``sent_bytes`` counts all messages and their headers, and

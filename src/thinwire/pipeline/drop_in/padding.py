@@ -91,28 +91,30 @@ def find_mask(first: Tensor, others: Sequence[Tensor], named: object) -> Tensor 
     return None
 
 
-def mark_lengths(first: Tensor, mask: Tensor | None, lengths: Any) -> Tensor:
-    """Return the positions of the input ``first`` that are needed, bool [rows, positions].
+def mark_masked(mask: Tensor, lengths: Tensor) -> Tensor:
+    """Return the positions that are needed of rows with this ``mask``, bool [rows, positions]."""
+    # Lengths may also count positions that the mask hides, such as one that predicts a token.
+    is_right = torch.arange(mask.shape[1]) < lengths[:, None]
+    fitting = [marks for marks in (is_right, is_right.flip(1)) if (marks | ~mask).all()]
+    return fitting[0] if fitting else mask
 
-    Raises:
-        ValueError: If ``lengths`` are not those of its rows.
-    """
+
+def mark_unmasked(first: Tensor, lengths: Tensor) -> Tensor:
+    """Do the same for an input without a mask, whose padding shows as one repeated token."""
     rows, positions = first.shape[:2]
-    is_right = torch.arange(positions) < _read_lengths(lengths, rows, positions)[:, None]
+    is_right = torch.arange(positions) < lengths[:, None]
     is_left = is_right.flip(1)
-    if mask is not None:
-        # Lengths may also count positions that the mask hides, such as one for the last target.
-        fitting = [marks for marks in (is_right, is_left) if (marks | ~mask).all()]
-        if not fitting:
-            raise ValueError("the attention mask has tokens beyond these lengths")
-        return fitting[0]
-    # Padding repeats one token. If both ends could be padding, both are kept.
-    if not _is_constant(first[~is_left]):
-        return is_right
-    return is_right | is_left if _is_constant(first[~is_right]) else is_left
+    fitting = [marks for marks in (is_right, is_left) if _is_constant(first[~marks])]
+    if fitting:
+        return fitting[0] | fitting[-1]
+    tokens = first.reshape(rows, positions, -1)
+    counts = ((tokens == start).all(2).sum(1) for start in tokens[:, 0])
+    may_have_both = any((count + lengths >= positions).all() for count in counts)
+    return is_right | may_have_both
 
 
-def _read_lengths(lengths: Any, rows: int, positions: int) -> Tensor:
+def read_lengths(lengths: Any, rows: int, positions: int) -> Tensor:
+    """Return a caller's lengths as int64 [rows]. Raises ValueError if they are invalid."""
     expected = f"lengths needs a whole number from 0 to {positions} for each of the {rows} rows"
     try:
         found = to_host(torch.atleast_1d(torch.as_tensor(lengths)))

@@ -16,7 +16,14 @@ from torch import Tensor
 from thinwire.data_parallel.synchronize import local
 from thinwire.frame import Kind, Section
 from thinwire.pipeline.drop_in.budget import is_weighted
-from thinwire.pipeline.drop_in.padding import Padding, find_mask, make_padding, mark_lengths
+from thinwire.pipeline.drop_in.padding import (
+    Padding,
+    find_mask,
+    make_padding,
+    mark_masked,
+    mark_unmasked,
+    read_lengths,
+)
 from thinwire.pipeline.tensors import is_mask, to_host
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import RAW
@@ -62,9 +69,9 @@ class Identifier:
 
     def __init__(self, scheme: Scheme) -> None:
         self._scheme = scheme
-        #: By the hash of a whole row, which of its positions are needed. A schedule divides the
-        #: batch that the caller has seen, and ``tw.simulate_links`` may be given parts of it.
-        self._needed: dict[int, Tensor] = {}
+        #: By the hash of a whole row, its length and the positions that are needed. A schedule
+        #: divides the batch that the caller has seen, and a simulation may be given parts of it.
+        self._needed: dict[int, tuple[Tensor, Tensor]] = {}
 
     def set_lengths(self, inputs: Any, lengths: Any) -> None:
         """Replace the lengths of rows. Raises ValueError if they don't suit ``inputs``."""
@@ -74,9 +81,13 @@ class Identifier:
         tensors, mask = _read_inputs(inputs)
         if not tensors:
             raise ValueError("lengths need the model's input, a tensor of [rows, positions, ...]")
-        marks = mark_lengths(tensors[0], mask, lengths)
-        for key, row in zip(_hash_rows(tensors[:1]), marks, strict=True):
-            self._needed[key] = row | self._needed.get(key, row)  # Equal rows get the longer one.
+        first = tensors[0]
+        lengths = read_lengths(lengths, *first.shape[:2])
+        marks = mark_unmasked(first, lengths) if mask is None else mark_masked(mask, lengths)
+        for key, length, row in zip(_hash_rows([first]), lengths, marks, strict=True):
+            # Equal rows get all that any of them needs.
+            other_length, other_row = self._needed.get(key, (length, row))
+            self._needed[key] = length.maximum(other_length), row | other_row
 
     def identify(self, inputs: Any, keywords: Mapping[str, Any] | None = None) -> Samples | None:
         """Hash the rows of the tensors in ``inputs``, or else of those in ``keywords``.
@@ -95,10 +106,11 @@ class Identifier:
 
     def _find_padding(self, first: Tensor, mask: Tensor | None) -> Padding | None:
         keys = _hash_rows([first]) if self._needed else []
-        rows = [self._needed[key] for key in keys if key in self._needed]
-        if len(rows) == len(first) and len(rows[0]) == first.shape[1]:
-            return make_padding(torch.stack(rows), is_sent=False)
-        return None if mask is None else make_padding(mask, is_sent=True)
+        found = [self._needed[key] for key in keys if key in self._needed]
+        if len(found) != len(first) or len(found[0][1]) != first.shape[1]:
+            return None if mask is None else make_padding(mask, is_sent=True)
+        lengths, marks = map(torch.stack, zip(*found, strict=True))
+        return make_padding(marks if mask is None else mark_masked(mask, lengths), is_sent=False)
 
     def _find_tokens(self, first: Tensor) -> Tensor | None:
         scheme = self._scheme

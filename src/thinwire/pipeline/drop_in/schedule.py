@@ -152,6 +152,7 @@ def _guard_schedule(schedule: Any, links: Links) -> Links:
             result = step(*args, **kwargs)
         links.flush()
         links.end_step()
+        links.identifier.set_lengths(None, None)
         return result
 
     schedule.step = step_with_links  # ``schedule.eval`` calls it too.
@@ -231,7 +232,7 @@ class _StageHooks:
         return True
 
     def _start_receives(self, ops: list[Any], lane: Lane, left: list[Any]) -> list[Receive]:
-        """Start receives, which only bring the samples for those that are ``left`` to torch."""
+        """Start receives. For those that are ``left`` to torch, only an announcement comes."""
         microbatches = self._unpromised.pop(lane, 0)
         # A schedule starts a receive only when it needs the tensor, which is too late to decode.
         tensors = [op.tensor for op in ops if op not in left]
@@ -306,17 +307,21 @@ class _StageHooks:
             has_samples = index in activations or not activations
             samples = self._samples.get(fwd_chunk_id) if has_samples else None
             label = Label(stream, samples, stage.has_backward)
-            if self._leaves_to_torch(op, stage.stage_index):
-                label = label.add_flags(Flag.ANNOUNCED)
-                left.append(op)
-            self.links.start_send(op.tensor, op.peer, label)
+            left += self._start_send(op, stage.stage_index, label)
         return left
+
+    def _start_send(self, op: Any, edge: int, label: Label) -> list[Any]:
+        """Start a send, and return the operation if it is left to torch."""
+        is_left = self._leaves_to_torch(op, edge)
+        self.links.start_send(
+            op.tensor, op.peer, label.add_flags(Flag.ANNOUNCED) if is_left else label
+        )
+        return [op] if is_left else []
 
     def get_bwd_recv_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
         ops = original(bwd_chunk_id)
         left = [op for op in ops if self._leaves_to_torch(op, self._stage.stage_index)]
-        taken = [op for op in ops if op not in left]
-        self._gradients[bwd_chunk_id] += self._start_receives(taken, Lane.RETURNING, [])
+        self._gradients[bwd_chunk_id] += self._start_receives(ops, Lane.RETURNING, left)
         return left
 
     def backward_one_chunk(
@@ -336,9 +341,6 @@ class _StageHooks:
         answered = torch_internals.list_answered_inputs(self._stage)
         left = []
         for number, (index, op) in enumerate(zip(answered, ops, strict=True)):
-            if self._leaves_to_torch(op, received[index]):
-                left.append(op)
-            else:
-                label = arrivals[index].label_gradient(number).add_flags(Flag.RETURNING)
-                self.links.start_send(op.tensor, op.peer, label)
+            label = arrivals[index].label_gradient(number).add_flags(Flag.RETURNING)
+            left += self._start_send(op, received[index], label)
         return left

@@ -241,7 +241,9 @@ class StreamSender(StreamEnd, Encoder):
         absent = Section(Kind.ABSENT, dtype=x.dtype, shape=(1, x.numel()))
         place = make_place(label.stream, label.flags)
         data = b"".join(frame.build(place, [absent, *to_sections(label.samples, None)]))
-        self.totals["sent_bytes"] += len(data) + self.overhead
+        # A script that divides one by the other must also work on a rank without slow links.
+        for key in ("sent_bytes", "uncompressed_bytes"):
+            self.totals[key] += len(data) + self.overhead
         return data
 
     def _await_gradient(
