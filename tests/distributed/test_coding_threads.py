@@ -1,5 +1,7 @@
 """The threads in which the one line codes large messages, between real processes."""
 
+import subprocess
+import sys
 import threading
 import time
 from unittest import mock
@@ -97,6 +99,28 @@ def overwrite_and_wait(rank, world):
 @pytest.mark.long
 def test_a_tensor_may_be_changed_at_once_and_be_asked_for_early(pool):
     assert pool.run(run_in_threads, overwrite_and_wait)[1][0] == list(range(20))
+
+
+UNAWAITED = """
+import torch, thinwire as tw
+torch.distributed.init_process_group("gloo")
+links = tw.Links(deadline=30)
+x = torch.randn(1, 512, 512, requires_grad=True)
+for number in range(3):
+    if torch.distributed.get_rank():
+        links.recv(x, 0)
+    else:
+        links.see(torch.arange(512) + number)
+        links.isend(x, 1)
+"""
+
+
+@pytest.mark.long
+def test_messages_that_are_still_being_encoded_leave_before_the_process_ends(tmp_path):
+    (script := tmp_path / "unawaited.py").write_text(UNAWAITED)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+    options = ["--local-addr", "127.0.0.1", "--nproc-per-node", "2"]
+    subprocess.run([*torchrun, *options, script], check=True, timeout=150)
 
 
 def fail_to_encode(rank, world):

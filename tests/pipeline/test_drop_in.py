@@ -116,6 +116,15 @@ def test_the_default_takes_at_most_seven_and_a_half_bits_with_three_links_and_gr
     assert [three - one, seven - three] == pytest.approx([1, 1], abs=0.05)
 
 
+@pytest.mark.parametrize("scale", [0.1, 0.01])
+def test_a_small_token_keeps_its_direction_for_the_next_normalization(scale):
+    x = torch.randn(8, 65, 64, generator=torch.manual_seed(0))
+    x[:, 0] *= scale  # as a ViT's class token is
+    model = nn.Sequential(nn.Identity())
+    tw.simulate_links(model, ["0"])
+    assert torch.cosine_similarity(model(x)[:, 0], x[:, 0], dim=1).min() > 0.8
+
+
 def test_a_small_message_gets_more_bits_and_the_same_cache():
     model, links = build_chain(1)
     tokens = draw_tokens(0, rows=8)

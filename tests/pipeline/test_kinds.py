@@ -78,6 +78,15 @@ def test_a_middle_stage_leaves_out_padding_only_if_it_knows_its_micro_batch(is_a
         assert y[:, length:].any() == is_ahead
 
 
+def test_a_micro_batch_that_was_not_seen_does_not_get_the_lengths_of_another():
+    links = connect(2, "raw", "raw")
+    see_padded(links[0], 5)
+    for positions in (5, POSITIONS):
+        links[0].send(compute(), 1)
+        links[1].recv(y := torch.empty(SHAPE), 0)
+        assert y.any(2).sum() == ROWS * positions
+
+
 def test_a_gradient_that_is_taken_for_that_of_a_shorter_micro_batch_loses_nothing():
     links = connect(2, "raw", "raw")
     for length in (5, 20):

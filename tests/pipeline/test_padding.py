@@ -66,6 +66,11 @@ def send_both_ways(model, *inputs, **keywords):
     return y, gradient, torch.autograd.grad(y, model.sent, gradient)[0]
 
 
+def mark_needed(mask):
+    """Return the samples' positions, and those before them, which predict their first tokens."""
+    return (mask | nn.functional.pad(mask, (-1, 1)))[..., None]
+
+
 def measure_error(y, x):
     return ((y - x).norm() / x.norm()).item()
 
@@ -120,8 +125,8 @@ def test_with_lengths_the_samples_arrive_and_the_padding_is_zero(has_mask, layou
     inputs = (tokens, mask) if has_mask else (tokens,)
     links.see(inputs, lengths=mask.sum(1))
     y, gradient, returned = send_both_ways(model, *inputs)
-    assert torch.equal(y, model.sent * mask[..., None])
-    assert torch.equal(returned, gradient * mask[..., None])
+    assert torch.equal(y, model.sent * mark_needed(mask))
+    assert torch.equal(returned, gradient * mark_needed(mask))
 
 
 @pytest.mark.parametrize("side", SIDES)
@@ -130,7 +135,7 @@ def test_rows_that_are_half_padding_take_half_the_bytes(side):
     tokens, mask = pad([10, 54, 30, 34], 64, side)
     links.see(tokens, lengths=[10, 54, 30, 34])
     send_both_ways(model, tokens)
-    expected = 2 * 3 / 8 * WIDTH * mask.sum().item()  # two links
+    expected = 2 * 3 / 8 * WIDTH * mark_needed(mask).sum().item()  # two links
     assert links.report()["forward_bytes"] == pytest.approx(expected, rel=0.07)
     assert links.report()["backward_bytes"] == pytest.approx(expected, rel=0.07)
 
@@ -190,15 +195,24 @@ def test_rows_that_are_padded_on_both_sides_lose_no_token(has_mask):
     mask = tokens != PAD
     links.see(tokens, lengths=mask.sum(1))
     y = model(tokens, attention_mask=mask if has_mask else None)
-    assert torch.equal(y, model.sent * mask[..., None] if has_mask else model.sent)
+    assert torch.equal(y, model.sent * mark_needed(mask) if has_mask else model.sent)
 
 
-def test_a_length_may_include_the_padding_that_predicts_the_first_token():
+def test_a_mask_that_is_added_to_the_scores_has_zeros_for_the_samples():
     model, links = build("raw", "raw")
-    tokens, mask = pad([3, 8], 12, "left")
-    links.see(tokens, lengths=[4, 9])
-    is_needed = mask | mask.roll(-1, 1)
-    assert torch.equal(model(tokens, attention_mask=mask), model.sent * is_needed[..., None])
+    tokens, mask = pad([3, 8], 12)
+    links.see(tokens, lengths=[3, 8])
+    y = model(tokens.int(), attention_mask=torch.where(mask, 0.0, -1e9))
+    assert torch.equal(y, model.sent * mask[..., None])
+
+
+@pytest.mark.parametrize("reads_padding", [False, True])
+def test_a_loss_that_reads_beyond_the_lengths_gets_a_warning(reads_padding, caplog):
+    model, links = build()
+    tokens, mask = pad([3, 8], 12)
+    links.see(tokens, lengths=[3, 8])
+    model(tokens)[mask | reads_padding].sum().backward()
+    assert ("not zero beyond the lengths" in caplog.text) == reads_padding
 
 
 @pytest.mark.parametrize("spec", [None, "delta(int8)", "ef(int8)", "predicted(int8,by=token)"])

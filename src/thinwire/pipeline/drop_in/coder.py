@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import dataclasses
 import time
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -42,6 +43,10 @@ _LACKS_SAMPLES = (
 _LOOKS_LIKE_A_MASK = (
     "a tensor of shape %s is sent uncompressed whenever it has the values of an attention mask or "
     "of positions: very few different ones, very negative ones, or only whole numbers"
+)
+_READS_PADDING = (
+    "a gradient is not zero beyond the lengths that were given to see(), where the activations "
+    "have arrived as zeros; if the loss or a decoder reads these positions, leave lengths out"
 )
 _NAMES = {Direction.FORWARD: "forward", Direction.BACKWARD: "backward", Direction.CONTROL: "exact"}
 
@@ -88,7 +93,7 @@ class LinkCoder:
             sender = self.edges.get_sender(peer, name_carrying_stream(label.stream, label.flags))
             if Flag.ANNOUNCED in label.flags:
                 return sender.build_announcement(x, label)
-            data = sender.build_frame(x, label)
+            data = sender.build_frame(x, self._check_answer(x, label))
         sender.timers.encode_s += time.perf_counter() - start
         self.edges.check_streams()
         if Flag.TRAINING in label.flags and label.stream.direction == Direction.FORWARD:
@@ -116,6 +121,19 @@ class LinkCoder:
             self.warnings.log_once(_LACKS_SAMPLES, scheme)
             return label
         return label.add_flags(Flag.TRAINING)
+
+    def _check_answer(self, x: Tensor, label: Label) -> Label:
+        """Return the label of a gradient with an activation whose layout suits it, or none."""
+        answers = label.answers
+        # With tensor parallelism, a gradient may be sharded otherwise than its activation.
+        if answers is None or not answers.fits(x):
+            return label._replace(answers=None)
+        layout = answers.layout.cover(x)
+        if layout is answers.layout:
+            return label
+        self.warnings.log_once(_READS_PADDING)
+        covered = dataclasses.replace(answers, layout=layout)
+        return label._replace(answers=covered) if label.is_guessed else label
 
     def _check_cache(self, sender: StreamSender, number: int) -> None:
         store = sender.states[number].store

@@ -197,6 +197,7 @@ class Endpoint(LinkCoder):
         """Start to send a tensor, which may be changed at once."""
         with self.broadcast_errors(f"to rank {dst}"):
             peer = self.find_peer(dst)
+            self._mailbox.connect(peer)
             outbox = self._outboxes[peer]
             stream = name_carrying_stream(label.stream, label.flags)
             with self._count_waiting(peer, stream):

@@ -190,16 +190,19 @@ class Labeller:
     def _label_activation(self, is_training: bool) -> Label:
         microbatch = self._microbatch
         stream = Stream(Direction.FORWARD, microbatch.edge, microbatch.activations)
+        # A further activation may be that of a micro-batch which the caller has not named.
+        is_in_doubt = microbatch.activations or (self._unsent > 1 and not microbatch.is_seen)
+        samples = microbatch.samples
+        if is_in_doubt and samples is not None:
+            samples = samples.keep_padding()
         if microbatch.source is not None and not microbatch.activations:
-            if microbatch.samples is not None and self._unsent > 1 and not microbatch.is_seen:
-                microbatch.samples = microbatch.samples.keep_padding()
             self._unsent = max(self._unsent - 1, 0)
         if microbatch.is_named:
             microbatch.floats += 1
             microbatch.activations += 1
         if microbatch.is_ahead and microbatch.samples is not None and is_training:
             self._warnings.log_once(_RECEIVED_AHEAD)
-        return Label(stream, microbatch.samples, is_training)
+        return Label(stream, samples, is_training)
 
     def _label_doubt(self, x: Tensor, slot: _Slot, is_training: bool, may_be_result: bool) -> Label:
         """Return the label of a float tensor that is sent exactly, and keep count of those."""

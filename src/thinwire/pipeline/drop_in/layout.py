@@ -53,8 +53,10 @@ class Layout(NamedTuple):
         padding = self.padding
         if padding is None or padding.is_sent:
             return self
-        is_lost = self.view_rows(x)[~padding.mark_samples()].any()
-        return self._replace(padding=padding._replace(is_sent=bool(is_lost)))
+        left_out = self.view_rows(x)[~(padding.mark_samples() | padding.mark_apart())]
+        if not left_out.nan_to_num(0, 0, 0).any():  # An overflow may reach any position.
+            return self
+        return self._replace(padding=padding._replace(is_sent=True))
 
     def view_rows(self, x: Tensor) -> Tensor:
         """Return a tensor of the right size with its rows first, as a view if it is contiguous."""
@@ -145,8 +147,7 @@ def read_layout(shape: tuple[int, ...], is_transposed: bool, padding: Padding | 
     if padding is None:
         return Layout(shape, is_transposed)
     if len(shape) == 3 and shape[1] == padding.shape[1]:
-        sent = padding._replace(is_sent=shape[0] > len(padding.counts))
-        layout = Layout((*padding.shape, shape[2]), is_transposed, sent)
+        layout = Layout((*padding.shape, shape[2]), is_transposed, padding)
         if layout.coded_shape == shape:
             return layout
     raise FrameError(f"a tensor of shape {shape} does not have this padding")

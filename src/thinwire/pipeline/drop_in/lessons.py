@@ -45,7 +45,8 @@ class Lessons:
 
     def has_samples(self, samples: Samples | None) -> bool:
         """Return whether the gradient of a micro-batch is among them."""
-        return any(one.samples is samples for each in self._by_sender.values() for one in each)
+        lessons = [one for each in self._by_sender.values() for one in each]
+        return any(one.samples is samples for one in lessons)
 
     def add(self, lesson: Lesson) -> None:
         """Keep a lesson until ``teach`` is called."""

@@ -115,6 +115,11 @@ class Mailbox:
         self._has_ended = False
         self._error: Exception | None = None
 
+    def connect(self, address: int) -> None:
+        """Start the threads of a peer now, since Python starts none while it exits."""
+        with self._changed:
+            self._connect(address)
+
     def send(self, address: int, data: bytes) -> int:
         """Start to send a frame, and return the number to pass to ``wait_until_sent``."""
         view = memoryview(data)

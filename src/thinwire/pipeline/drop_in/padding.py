@@ -36,23 +36,32 @@ class Padding(NamedTuple):
         places = torch.arange(self.shape[1]) - self.counts[:, :1]
         return (places >= 0) & (places < self.counts[:, 1:2])
 
+    def mark_apart(self) -> Tensor:
+        """Return the padding that is sent in rows of its own, bool [rows, positions]."""
+        if self.is_sent:
+            return ~self.mark_samples()
+        # With shifted labels, the position before a sample predicts its first token.
+        return torch.arange(self.shape[1]) == self.counts[:, :1] - 1
+
     def list_lengths(self) -> list[int]:
         """Return the positions that are sent of each row, once the padding is apart."""
-        rows, positions = self.shape
+        positions = self.shape[1]
         lengths: list[int] = self.counts[:, 1].tolist()
-        full_rows, rest = divmod(self.is_sent * (rows * positions - sum(lengths)), positions)
+        before, _, after = self.counts.unbind(1)
+        full_rows, rest = divmod(
+            int((before + after if self.is_sent else before > 0).sum()), positions
+        )
         return lengths + [positions] * full_rows + [rest] * (rest > 0)
 
     def find_targets(self) -> Tensor:
         """Return for each position where it is once the padding is apart, int64 [all positions]."""
         rows, positions = self.shape
-        is_sample = self.mark_samples().flatten()
         before, lengths, _ = self.counts.unbind(1)
         moved = torch.arange(rows * positions) - before.repeat_interleave(positions)
-        if self.is_sent:
-            return moved.where(is_sample, rows * positions - 1 + (~is_sample).cumsum(0))
         # The end of the shortest row is not sent, and is decoded as zeros.
-        return moved.where(is_sample, (lengths.argmin() + 1) * positions - 1)
+        targets = moved.where(self.mark_samples().flatten(), (lengths.argmin() + 1) * positions - 1)
+        is_apart = self.mark_apart().flatten()
+        return targets.where(~is_apart, rows * positions - 1 + is_apart.cumsum(0))
 
     def find_sources(self) -> Tensor:
         """Invert ``find_targets``. Positions that are not sent get any source."""
@@ -80,7 +89,8 @@ def find_mask(first: Tensor, others: Sequence[Tensor], named: object) -> Tensor 
     It is ``named``, or else one of the ``others`` whose zeros hide nothing but one repeated token.
     """
     if isinstance(named, Tensor) and named.shape == first.shape[:2]:
-        return to_host(named) != 0
+        mask = to_host(named)
+        return mask > 0 if (mask > 0).any() else mask == 0  # The latter is added to the scores.
     if first.dim() != 2 or first.is_floating_point():
         return None
     for x in others:
@@ -93,7 +103,7 @@ def find_mask(first: Tensor, others: Sequence[Tensor], named: object) -> Tensor 
 
 def mark_masked(mask: Tensor, lengths: Tensor) -> Tensor:
     """Return the positions that are needed of rows with this ``mask``, bool [rows, positions]."""
-    # Lengths may also count positions that the mask hides, such as one that predicts a token.
+    # Lengths may also count positions that the mask hides, such as one for the last target.
     is_right = torch.arange(mask.shape[1]) < lengths[:, None]
     fitting = [marks for marks in (is_right, is_right.flip(1)) if (marks | ~mask).all()]
     return fitting[0] if fitting else mask

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import numbers
 from typing import NamedTuple
 
 from thinwire.pipeline.drop_in.budget import FINE_BITS, choose_specs, is_weighted
@@ -32,7 +33,7 @@ class Choice:
         if isinstance(self.forward, Plan):
             pairs = sorted(_list_pairs(self.forward).items(), key=str)
             forward = [(edge, *map(_normalize_spec, pair)) for edge, pair in pairs]
-        bits = float(self.bits) if isinstance(self.bits, int) else self.bits
+        bits = float(self.bits) if isinstance(self.bits, numbers.Real) else self.bits
         return {"forward": forward, "backward": _normalize_spec(self.backward), "bits": bits}
 
     def make_plans(self, links: int, edges: int | None) -> Plans:

@@ -84,7 +84,7 @@ class Identifier:
         first = tensors[0]
         lengths = read_lengths(lengths, *first.shape[:2])
         marks = mark_unmasked(first, lengths) if mask is None else mark_masked(mask, lengths)
-        for key, length, row in zip(_hash_rows([first]), lengths, marks, strict=True):
+        for key, length, row in zip(_hash_first(first), lengths, marks, strict=True):
             # Equal rows get all that any of them needs.
             other_length, other_row = self._needed.get(key, (length, row))
             self._needed[key] = length.maximum(other_length), row | other_row
@@ -105,7 +105,7 @@ class Identifier:
         return Samples(ids, self._find_tokens(tensors[0]), padding)
 
     def _find_padding(self, first: Tensor, mask: Tensor | None) -> Padding | None:
-        keys = _hash_rows([first]) if self._needed else []
+        keys = _hash_first(first) if self._needed else []
         found = [self._needed[key] for key in keys if key in self._needed]
         if len(found) != len(first) or len(found[0][1]) != first.shape[1]:
             return None if mask is None else make_padding(mask, is_sent=True)
@@ -151,6 +151,11 @@ def _read_inputs(
     return [first, *others], mask
 
 
+def _hash_first(first: Tensor) -> list[int]:
+    """Hash the rows of the first input, whose tokens a script may convert after ``see``."""
+    return _hash_rows([first if first.is_floating_point() else first.long()])
+
+
 def _hash_rows(tensors: Sequence[Tensor], padding: Padding | None = None) -> list[int]:
     hashers = [xxhash.xxh3_64() for _ in range(len(tensors[0]))]
     for x in tensors:
@@ -166,11 +171,11 @@ def _hash_rows(tensors: Sequence[Tensor], padding: Padding | None = None) -> lis
 
 
 def to_sections(samples: Samples | None, padding: Padding | None) -> list[Section]:
-    """Return the sections that carry samples in a frame, or the ``padding`` of one without any."""
+    """Return the sections that carry samples in a frame. ``padding`` replaces theirs."""
     tensors: dict[int, Tensor | None] = {}
     if samples is not None:
         tensors = {_IDS: samples.ids, _TOKENS: samples.tokens}
-        padding = samples.padding
+        padding = padding or samples.padding
     if padding is not None:
         tensors[_SENT_PADDING if padding.is_sent else _UNSENT_PADDING] = padding.counts.int()
     return [

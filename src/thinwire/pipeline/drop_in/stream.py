@@ -188,12 +188,9 @@ class StreamSender(StreamEnd, Encoder):
     def build_frame(self, x: Tensor, label: Label) -> bytes:
         """Return the frame for ``x``, which is on the CPU."""
         number = label.stream.number
-        # With tensor parallelism, a gradient may be sharded otherwise than its activation.
-        answers = label.answers if label.answers is not None and label.answers.fits(x) else None
-        if answers is None:
-            layout = find_layout(x, None if label.stream.is_exact else label.samples, self.scheme)
-        else:
-            layout = answers.layout.cover(x) if label.is_guessed else answers.layout
+        answers = label.answers
+        samples = None if label.stream.is_exact else label.samples
+        layout = find_layout(x, samples, self.scheme) if answers is None else answers.layout
         progress = self.begin_message(number, label.flags)
         visit = self.make_visit(number, progress.count, layout, label.samples)
 

@@ -43,6 +43,7 @@ _KINDS = (Kind.VALUE, Kind.FIRST, Kind.REPAIR, Kind.RESEED, *CHANGES)
 _FRAME_BYTES = 128  # A budget leaves this much for the headers of the frame.
 _LEAST_SHARE = 0.8  # The values get this share of the budget even in a very small message.
 _NARROW = 512  # Of tokens that are n times as wide, every n-th is learned from, to save time.
+_MEASURED = 64  # So many channels tell the size of a token.
 _CHANNELS_EVERY = 4  # The weights of the channels are sent every so many steps.
 _FAR = 8  # A reference is of no use if its largest value is this many times that of its row.
 _Observer = Callable[[Tensor], sensitivities.Observation | None]
@@ -283,7 +284,7 @@ class WeightedSender(_WeightedEnd, PredictingSender):
         sensitivity = tokens.statistics.sensitivity
         targets = Target().ids(visit.context, rows, positions).numpy()
         roles = sensitivities.find_roles(targets).ravel()[places]
-        q = self._make_weighted_quantizer(tokens, sensitivity.token_codes(roles, tokens.slots))
+        q = self._make_weighted_quantizer(tokens, _choose_codes(a.view(-1, width), roles, tokens))
         outputs, sample_ids = self._allocate_outputs(tokens, m)
 
         packed_codes = torch.from_numpy(nibbles(q.token_codes))
@@ -400,6 +401,13 @@ class WeightedReceiver(_WeightedEnd, PredictingReceiver):
                 raise FrameError("only one end of the link keeps a reference of these samples")
             if section.predicted != (self._predictor.tokens is not None):
                 raise FrameError("only one end of the link has learned the means of the tokens")
+
+
+def _choose_codes(a: Tensor, roles: NDArray[np.int64], tokens: _Tokens) -> NDArray[np.uint8]:
+    """Return the codes of the weights of the valid tokens among ``a`` [all positions, width]."""
+    codes = tokens.statistics.sensitivity.token_codes(roles, tokens.slots)
+    beginnings = a[:, :_MEASURED].index_select(0, torch.from_numpy(tokens.prediction.places))
+    return sensitivities.protect_small_tokens(codes, beginnings)
 
 
 def _append_stream(packed_codes: Tensor, payload: Tensor, writer: PayloadWriter) -> Tensor:

@@ -44,6 +44,8 @@ _MOST_OCTAVES = 16.0
 #: The observations that an entry seems to have at first, and the most that it counts.
 _OF_ROLES = (16, 1024)
 _OF_TOKENS = (4, 64)
+_SMALL = 4  # A token is small if it is so many times smaller than the median.
+_MOST_ROOM = 5  # codes
 _CHANNEL_STEPS = 16  # over which the magnitudes of the channels are averaged
 
 
@@ -126,6 +128,25 @@ class Sensitivity:
         magnitudes = np.sum(of_channels, 0) + 1
         shares = magnitudes * (len(magnitudes) / magnitudes.sum())
         self.by_channel += (shares - self.by_channel) / self.steps.clip(1, _CHANNEL_STEPS)
+
+
+def protect_small_tokens(codes: NDArray[np.uint8], tokens: Tensor) -> NDArray[np.uint8]:
+    """Raise the ``codes`` of those ``tokens`` [tokens, channels] that are far smaller than most.
+
+    A step that suits the others would round such a token to zeros, such as a ViT's class token.
+    The next normalization would then multiply its gradient by up to a million.
+    """
+    sizes = tokens.abs().amax(1).double().numpy()
+    median = np.sort(sizes)[len(sizes) // 2]
+    is_small = (sizes > 0) & (_SMALL * sizes < median)
+    if not is_small.any():
+        return codes
+    shortfalls = logarithm(median / (2 * sizes[is_small]))
+    raised = codes.astype(np.int64)
+    raised[is_small] = np.maximum(raised[is_small], NEUTRAL + shortfalls // TOKEN_UNIT)
+    # Only the ratios of the weights count, so the others make room.
+    room = (raised.max() - 15).clip(0, _MOST_ROOM)
+    return (raised - room).clip(0, 15).astype(np.uint8)
 
 
 def to_weights(codes: NDArray[np.uint8], unit: int) -> NDArray[np.float32]:

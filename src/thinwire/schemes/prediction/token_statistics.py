@@ -164,7 +164,10 @@ class WeightedExpectations(Expectations):
             learn()
             return
         executor = futures.ThreadPoolExecutor(1, "thinwire-tables")
-        self._learning = executor.submit(learn)
+        try:
+            self._learning = executor.submit(learn)
+        except RuntimeError:  # Python is exiting, and a thread still encodes the last messages.
+            learn()
         executor.shutdown(wait=False)
 
     def most_bytes(self, ids: Mapping[str, int], width: int) -> int:
