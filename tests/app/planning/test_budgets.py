@@ -83,7 +83,7 @@ def deep(tmp_path_factory):
         ("--nproc=2 --lora.rank=2", (3.2, 1.9)),
         ("--nproc=4 --lora.rank=2", (4.0, 2.7)),
         ("--nproc=8 --lora.rank=2", (4.6, 3.3)),
-        ("--nproc=6", (4.4, 3.5)),
+        ("--nproc=6", (4.4, 3.1)),
         ("--nproc=4 --parallel.data=2 --lora.rank=2", (3.2, 1.9)),
         # Of the three edges of a V in two processes, the middle one crosses no link.
         ("--nproc=2 --pipeline.schedule=V1F1B --lora.rank=2", (3.7, 2.4)),
@@ -100,7 +100,7 @@ def test_the_screen_names_a_budget_by_its_bits(deep):
     assert (
         abbreviate_budget_spec(plan.forward) == "4.4, 3.2, then 2.6 bits by epoch (weighted AQ-SGD)"
     )
-    assert abbreviate_budget_spec(plan.backward) == "3.5 bits"
+    assert abbreviate_budget_spec(plan.backward) == "3.1 bits"
 
 
 def test_the_open_direction_of_an_arranged_run_suits_the_deepest_pipeline(deep):
@@ -123,7 +123,7 @@ def test_each_arrangement_has_the_bits_and_bytes_of_its_own_links(deep):
     ways = Search(found.work, sites, plans, fixed=fixed, costs=costs).find_candidates()
     fastest = {len(way.cuts): way.plan for way in reversed(ways) if way.cuts}
     bits = {links: tuple(map(parse_bit_budget, plan)) for links, plan in fastest.items()}
-    assert bits == {1: (3.2, 3.5), 2: (3.7, 3.5), 3: (4.0, 3.5)}
+    assert bits == {1: (3.2, 3.1), 2: (3.7, 3.1), 3: (4.0, 3.1)}
     one, three = (costs.build_edge_cost(fastest[n], 1, 1, True).forward.nbytes for n in (1, 3))
     assert three / one == pytest.approx(4.0 / 3.2, rel=0.05)
 

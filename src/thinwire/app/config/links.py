@@ -57,7 +57,7 @@ class PlanConfig:
     backward: str = setting(
         "int8",
         "The codec or scheme of the activations' gradients; auto chooses by the measured links. "
-        "default is tokenwise:1.9 or more if the activations use entropy, and int8 otherwise",
+        "default is a budget like tokenwise:1.9 if the activations use entropy, and else int8",
         otherwise=dict.fromkeys(TEXTS, BY_FORWARD),
         role=Role.CODECS,
     )

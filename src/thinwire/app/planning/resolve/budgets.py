@@ -24,6 +24,9 @@ _FORWARD_BITS = 3.2
 _BACKWARD_BITS = 1.9
 #: All weights follow the noise of a gradient more than adapters do.
 _ALL_WEIGHTS_BITS = 3.5
+#: ``entropy`` with dither has the same error in so many bits. At the bits of adapters it saves
+#: nothing, and it was measured only with causal models.
+_DITHERED_BITS = 3.1
 #: Between replicas, this has far less error than stochastic rounding in as many bytes. More noise
 #: makes AdamW take smaller steps, which a short training of all weights does not make up for.
 ALL_WEIGHTS_EXCHANGE = "tile"
@@ -60,11 +63,16 @@ def _build_forward(extra: float, caches: bool, is_weighted: bool) -> _Forward:
     return _Forward(min(round(bits, 1), _MAX_BITS), caches, is_weighted)
 
 
-def _build_pair(extra: float, caches: bool, trains_all: bool, is_weighted: bool) -> Pair:
-    backward = min(_BACKWARD_BITS + extra, _MAX_BITS)
-    if trains_all:
-        backward = max(backward, _ALL_WEIGHTS_BITS)
-    return _build_forward(extra, caches, is_weighted).spec, f"tokenwise:{backward:g}"
+def _build_pair(
+    extra: float, caches: bool, trains_all: bool, is_weighted: bool, is_causal: bool
+) -> Pair:
+    bits = min(_BACKWARD_BITS + extra, _MAX_BITS)
+    backward = f"tokenwise:{bits:g}"
+    if trains_all and is_causal:
+        backward = f"entropy:{max(bits, _DITHERED_BITS):g},dither"
+    elif trains_all:
+        backward = f"tokenwise:{max(bits, _ALL_WEIGHTS_BITS):g}"
+    return _build_forward(extra, caches, is_weighted).spec, backward
 
 
 #: All forward schemes that a default can have, by their specs.
@@ -84,7 +92,7 @@ def _list_extra_bits(links: int) -> list[float]:
 
 
 def default_schemes(links: int, caches: bool, trains_all: bool, is_weighted: bool = True) -> Pair:
-    """Return the default forward and backward scheme of a pipeline.
+    """Return the default forward and backward scheme of a causal model's pipeline.
 
     Args:
         links: The number of links that an activation crosses on its way to the loss.
@@ -92,7 +100,7 @@ def default_schemes(links: int, caches: bool, trains_all: bool, is_weighted: boo
         trains_all: Whether all weights are trained, instead of adapters.
         is_weighted: Whether the links know the tokens, and can weight their errors.
     """
-    return _build_pair(_list_extra_bits(links)[-1], caches, trains_all, is_weighted)
+    return _build_pair(_list_extra_bits(links)[-1], caches, trains_all, is_weighted, True)
 
 
 def can_use_bit_budgets(config: Config) -> bool:
@@ -112,7 +120,8 @@ def list_budgets(config: Config, caches: bool, links: int | None = None) -> list
     # The links of an encoder-decoder carry the positions of two texts.
     is_weighted = KINDS[config.model.kind] != SEQ2SEQ
     extras = _EXTRA_BITS if links is None else _list_extra_bits(links)
-    pairs = (_build_pair(extra, caches, trains_all, is_weighted) for extra in extras)
+    is_causal = KINDS[config.model.kind] == CAUSAL
+    pairs = (_build_pair(extra, caches, trains_all, is_weighted, is_causal) for extra in extras)
     return list(dict.fromkeys(pairs))
 
 
@@ -128,7 +137,7 @@ def suits_links(spec: str, links: int) -> bool:
 
 def is_default_pair(forward: str, backward: str) -> bool:
     """Return whether two schemes are budgets that a run takes by default."""
-    kinds = itertools.product(_EXTRA_BITS, (False, True), (False, True), (False, True))
+    kinds = itertools.product(_EXTRA_BITS, *[(False, True)] * 4)
     return (forward, backward) in itertools.starmap(_build_pair, kinds)
 
 
@@ -169,7 +178,7 @@ def _add_to_budget(spec: str, bits: float) -> str:
 def pair_to_time(pair: Pair) -> Pair:
     """Return the pair that is timed in place of ``pair``: bits hardly change a budget's time."""
     forward = _FORWARDS.get(pair[0])
-    if forward is None or not pair[1].startswith("tokenwise"):
+    if forward is None or not (pair[1].startswith("tokenwise") or pair[1].endswith(",dither")):
         return pair
     return default_schemes(4, forward.caches, False, forward.is_weighted)
 
@@ -186,7 +195,8 @@ def parse_bit_budget(spec: str) -> float | None:
 def abbreviate_budget_spec(spec: str) -> str:
     """Name a default budget by its bits, since its spec is long. Other specs stay as they are."""
     bits = parse_bit_budget(spec)
-    if bits is None or spec not in (*_FORWARDS, f"tokenwise:{bits:g}", f"entropy:{bits:g}"):
+    plain = spec.removesuffix(",dither")
+    if bits is None or plain not in (*_FORWARDS, f"tokenwise:{bits:g}", f"entropy:{bits:g}"):
         return spec
     if not is_caching_budget(spec):
         return f"{bits:g} bits"
