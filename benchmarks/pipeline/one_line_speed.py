@@ -36,10 +36,14 @@ MODULE = "benchmarks.pipeline.one_line_speed"
 MICROBATCHES = 8
 #: The time of each forward pass, and of each backward pass.
 WAIT_S = 0.05
-#: The fastest comes first, and is also used to warm up.
 MBITS = (4000, 2000, 1000, 100)
+#: In so many steps, new samples fill the default's cache, whose new pages of memory cost time.
+#: These are timed apart, at this bandwidth.
+FIRST_STEPS = 8
+FIRST_MBIT = 1000
 BURST = "128kb"
-SCHEDULES = ("GPipe", "1F1B", "Ahead1F1B")
+#: A number is the argument ``ahead``.
+SCHEDULES = ("GPipe", "1F1B", "Ahead1F1B 3", "Ahead1F1B 6")
 #: The arguments of ``compress_pipeline``. None leaves the links to torch.
 CONTENDERS: dict[str, dict[str, Any] | None] = {
     "bf16": None,
@@ -122,15 +126,15 @@ def measure_coding(size: int, rounds: int) -> Iterator[dict[str, Any]]:
 
 
 def build_step(name: str, how: str, values: Tensor) -> tuple[Callable[[], None], Any]:
-    """Return a function that takes a step with new samples, which cost most, and the links."""
+    """Return a function that takes a step with new samples, and the links."""
     rank = dist.get_rank()
     size = values.shape[1]
     hidden = values.clone().requires_grad_()
     shapes = [(draw_tokens(1, size), hidden), (hidden, torch.zeros(1, 1, requires_grad=True))]
     module = Stage(values, WAIT_S)
     stage = pipelining.PipelineStage(module, rank, 2, torch.device("cpu"), *shapes[rank])
-    ahead = MICROBATCHES // 2 if name == "Ahead1F1B" else None
-    schedule = tw.build_schedule(name, [stage], MICROBATCHES, nn.MSELoss(), ahead)
+    name, *ahead = name.split()
+    schedule = tw.build_schedule(name, [stage], MICROBATCHES, nn.MSELoss(), *map(int, ahead))
     options = CONTENDERS[how]
     links = None if options is None else tw.compress_pipeline(schedule, **options)
     batches = iter(draw_tokens(32 * MICROBATCHES, size).split(MICROBATCHES))
@@ -162,19 +166,20 @@ def time_rank(port: Port, size: int) -> None:
     values = draw_values(size)
     for name, how in itertools.product(SCHEDULES, CONTENDERS):
         take_step, links = build_step(name, how, values)
-        shape(port, MBITS[0] * 1e6, BURST)
-        for _ in range(2):
-            take_step()
-        for mbit in MBITS:
+        shape(port, FIRST_MBIT * 1e6, BURST)
+        take_step()
+        # A step that waits for the slowest link always takes the same time.
+        rounds = [(mbit, 1 if mbit == min(MBITS) else 3, False) for mbit in MBITS]
+        if how in ("default", "bits=3.5"):
+            rounds.insert(0, (FIRST_MBIT, FIRST_STEPS - 1, True))
+        for mbit, steps, fills_cache in rounds:
             shape(port, mbit * 1e6, BURST)
-            # A step that waits for the slowest link always takes the same time.
-            times = [time_step(take_step) for _ in range(1 if mbit == min(MBITS) else 3)]
+            times = [time_step(take_step) for _ in range(steps)]
             medians = map(statistics.median, zip(*times, strict=True))
-            seconds = dict(zip(("step_s", "thread_cpu_s", "cpu_s"), medians, strict=True))
+            row = {"schedule": name, "how": how, "mbit": mbit, "fills_cache": fills_cache}
+            row |= zip(("step_s", "thread_cpu_s", "cpu_s"), medians, strict=True)
             if dist.get_rank() == 0:
-                print(
-                    json.dumps({"schedule": name, "how": how, "mbit": mbit} | seconds), flush=True
-                )
+                print(json.dumps(row), flush=True)
         if links is not None:
             links.close()
     dist.barrier()

@@ -203,7 +203,7 @@ class LinkCoder:
             the other rank, the network or a codec. This rank's links also have keys of their own,
             with their direction and edge, such as ``forward_0_coding_seconds`` and
             ``backward_0_waiting_seconds``. A link's sender has ``forward_0_error`` too, which is
-            the norm of the error over that of the tensor. It is measured in every 32nd message.
+            the norm of the error over that of the tensor. It is measured in every 64th message.
         """
         self.finish_encoding()
         totals: collections.Counter[str] = collections.Counter()

@@ -11,7 +11,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -194,7 +194,7 @@ class Endpoint(LinkCoder):
 
     @internal
     def start_send(self, x: Tensor, dst: int, label: Label) -> Send:
-        """Start to send a tensor, which may be changed at once."""
+        """Start to send a tensor, which may be changed at once unless its label ``is_kept``."""
         with self.broadcast_errors(f"to rank {dst}"):
             peer = self.find_peer(dst)
             self._mailbox.connect(peer)
@@ -211,24 +211,31 @@ class Endpoint(LinkCoder):
         self, worker: Worker, x: Tensor, peer: int, label: Label
     ) -> futures.Future[int]:
         x = x.detach()
-        send = functools.partial(self._send, peer, label)
         if Flag.ANNOUNCED in label.flags:
-            job = functools.partial(send, torch.empty(x.shape, dtype=x.dtype, device="meta"))
-        elif not (worker.has_thread or is_slow(x)):
-            job = functools.partial(send, x)
-        elif x.is_cpu or type(x) is not Tensor:
+            x = torch.empty(x.shape, dtype=x.dtype, device="meta")
+        elif is_slow(x):
             self._start_thread(worker, x.device)
-            copy = self.buffers.take(x.shape, x.dtype).copy_(x)
-            job = functools.partial(send, copy, is_buffer=True)
-        else:
-            self._start_thread(worker, x.device)
-            (on_host,), copied = devices.download([x])
-            assert on_host is not None
-            job = functools.partial(send, on_host, copied)
-        number = worker.add(job)
+        number = worker.add(self._make_send(x, peer, label, is_later=worker.has_thread))
         if not worker.has_thread:
             worker.wait(number)
         return number
+
+    def _make_send(self, x: Tensor, peer: int, label: Label, is_later: bool) -> Callable[[], int]:
+        """Return a job that sends the present values of ``x``."""
+        send = functools.partial(self._send, peer, label)
+        is_plain = type(x) is Tensor
+        if (
+            not is_later
+            or Flag.ANNOUNCED in label.flags
+            or (label.is_kept and is_plain and x.is_cpu)
+        ):
+            return functools.partial(send, x)
+        if x.is_cpu or not is_plain:
+            copy = self.buffers.take(x.shape, x.dtype).copy_(x)
+            return functools.partial(send, copy, is_buffer=True)
+        (on_host,), copied = devices.download([x])
+        assert on_host is not None
+        return functools.partial(send, on_host, copied)
 
     def _send(
         self,

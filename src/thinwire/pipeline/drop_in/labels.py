@@ -96,6 +96,7 @@ class Label(NamedTuple):
     """What the links know of a tensor that is to be sent.
 
     ``answers`` is the activation whose gradient it is. If that ``is_guessed``, it may be another.
+    A tensor that ``is_kept`` stays unchanged until it is encoded.
     """
 
     stream: Stream = UNCOMPRESSED
@@ -104,6 +105,7 @@ class Label(NamedTuple):
     flags: Flag = NO_FLAGS
     answers: Arrival | None = None
     is_guessed: bool = False
+    is_kept: bool = False
 
     def add_flags(self, flags: Flag) -> Label:
         """Return a copy that also has these flags."""

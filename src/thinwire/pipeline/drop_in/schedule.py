@@ -313,6 +313,8 @@ class _StageHooks:
     def _start_send(self, op: Any, edge: int, label: Label) -> list[Any]:
         """Start a send, and return the operation if it is left to torch."""
         is_left = self._leaves_to_torch(op, edge)
+        # A result stays for its backward pass, and nothing writes to a gradient within a step.
+        label = label._replace(is_kept=label.is_training and not label.stream.is_exact)
         self.links.start_send(
             op.tensor, op.peer, label.add_flags(Flag.ANNOUNCED) if is_left else label
         )

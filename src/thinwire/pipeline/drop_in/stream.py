@@ -6,6 +6,7 @@ The caller's loop does not say where its steps begin, so each message is a step 
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import itertools
 import math
@@ -36,6 +37,7 @@ from thinwire.pipeline.drop_in.labels import (
 from thinwire.pipeline.drop_in.layout import Layout, find_layout, read_layout
 from thinwire.pipeline.drop_in.lessons import MAX_LESSONS, Lesson
 from thinwire.pipeline.drop_in.samples import Samples, read_samples, to_sections
+from thinwire.pipeline.drop_in.worker import is_slow
 from thinwire.pipeline.edge import Coder, Decoder, Encoder
 from thinwire.schemes import Scheme, Value, Visit
 from thinwire.schemes.rows import to_rows
@@ -45,7 +47,7 @@ from thinwire.utils.errors import FrameError, NonFiniteError
 #: The scheme of all that must arrive unchanged. Masks can be larger than the activations.
 EXACT = Value(codec("raw:zstd"))
 #: The error of a link is measured in one of so many messages, on about so many values.
-_MEASURED_EVERY = 32
+_MEASURED_EVERY = 64
 _MEASURED_VALUES = 1 << 16
 #: No larger tensor is decoded before the one to receive it is known.
 MAX_UNASKED_VALUES = 1 << 30
@@ -194,9 +196,9 @@ class StreamSender(StreamEnd, Encoder):
         progress = self.begin_message(number, label.flags)
         visit = self.make_visit(number, progress.count, layout, label.samples)
 
-        with self._settings.buffers.borrow(layout.coded_shape, x.dtype) as buffer:
-            microbatch = 0 if answers is None else answers.microbatch
-            sections, flags = self._encode_rows(layout.arrange(x, buffer), label, microbatch, visit)
+        with contextlib.ExitStack() as stack:
+            rows = layout.arrange(x, self._borrow(stack, layout.coded_shape, x.dtype))
+            sections, flags = self._encode_rows(rows, label, visit, stack)
             flags |= Flag.TRANSPOSED * layout.is_transposed | Flag.UNPADDED * visit.padded
             run = progress.origin  # A gradient has no state, and names its activation instead.
             if answers is not None and Flag.TRAINING in answers.flags:
@@ -212,17 +214,31 @@ class StreamSender(StreamEnd, Encoder):
             progress.count += 1
         return data
 
+    def _borrow(
+        self, stack: contextlib.ExitStack, shape: tuple[int, ...], dtype: torch.dtype
+    ) -> Tensor:
+        return stack.enter_context(self._settings.buffers.borrow(shape, dtype))
+
     def _encode_rows(
-        self, x: Tensor, label: Label, microbatch: int, visit: Visit
+        self, x: Tensor, label: Label, visit: Visit, stack: contextlib.ExitStack
     ) -> tuple[list[Section], Flag]:
-        number = label.stream.number
+        """Return the sections of ``x``, whose payloads may end with ``stack``, and their flags."""
+        index = self.get_index(label.stream.number, visit)
+        microbatch = 0 if label.answers is None else label.answers.microbatch
         evaluation = self.get_evaluation_scheme(label.flags, visit)
+        out = None
+        if is_slow(x) and not label.stream.is_exact:
+            scheme = evaluation or self.get_scheme(index)
+            row_nbytes = scheme.row_nbytes(
+                x[0].numel(), torch.promote_types(x.dtype, torch.float32)
+            )
+            nbytes = scheme.told_nbytes(x.shape) + len(x) * row_nbytes
+            out = self._borrow(stack, (nbytes,), torch.uint8)
         is_due = self.error is None or self.counters.training.messages % _MEASURED_EVERY == 0
         measures = is_due and label.is_training and not label.stream.is_exact
         try:
-            index = self.get_index(number, visit)
             sections, state = self.encode(
-                x, index, microbatch, visit, evaluation, measures=measures
+                x, index, microbatch, visit, evaluation, out, measures=measures
             )
         except NonFiniteError:  # The caller's loss scaler has to see these values.
             return EXACT.sender().encode(x, 0, visit), label.flags | Flag.UNFIT
