@@ -71,6 +71,9 @@ WHOLE = {
     "pipeline.coding_at_real_size --epochs 1 --timed 1 --lengths 8 16 --ports PORT PORT": (
         r"epoch 1: [-+][\d.]+ %"
     ),
+    "pipeline.one_line_loss --jobs bytes --steps 4 --seeds 0 --results out.jsonl": (
+        r'"plan": "tile", .*"bits": 10\.'
+    ),
     "pipeline.timeline timeline.svg": r"(?s)>1F1B<.*>Ahead1F1B<",
     "quality list": r"x Case\(",
 }
