@@ -539,3 +539,36 @@ def test_a_flattened_activation_may_change_its_length():
         tokens = draw_tokens(0, positions=positions)
         assert torch.allclose(model(tokens), model[0](tokens).flatten(), atol=0.3)
     assert links.report()["exact_bytes"] == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"bits": 0.5}, "bits=0.5 is not a number from 1 to 6"),
+        ({"bits": "3"}, "bits='3' is not a number"),
+        ({"forward": "int4", "backward": "int4", "bits": 3}, "bits= is for the default schemes"),
+        ({"forward": tw.Plan(), "bits": 3}, "a tw.Plan names all schemes"),
+        ({"forward": tw.Plan(edges={1: ("raw", "raw")})}, "names edge 1; there are 1, from 0"),
+        ({"forward": tw.Plan(tied="int8")}, "leave tied= out"),
+    ],
+)
+def test_arguments_that_would_have_no_effect_are_refused(options, words):
+    with pytest.raises(ValueError, match=words):
+        build(**options)
+
+
+def test_the_report_has_each_links_error_and_seconds():
+    model, links = build_chain(2, forward=tw.Plan("int2", "int8", edges={1: ("int4", "int4")}))
+    tensors = []
+    for module in model:
+        module.register_forward_hook(lambda *args: tensors.append(args[-1]))
+    model(draw_tokens(0)).backward(torch.randn(4, 8, 128))
+    report = links.report()
+    for edge in (0, 1):
+        sent, received = tensors[edge : edge + 2]
+        error = ((received - sent).norm() / sent.norm()).item()
+        assert report[f"forward_{edge}_error"] == pytest.approx(error, rel=1e-4)
+    assert 0 < 8 * report["backward_0_error"] < report["backward_1_error"]
+    seconds = [x for key, x in report.items() if key.endswith("_coding_seconds")]
+    assert len(seconds) == 4
+    assert report["coding_seconds"] == pytest.approx(sum(seconds))

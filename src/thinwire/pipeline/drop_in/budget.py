@@ -34,13 +34,16 @@ def choose_specs(links: int, bits: float | None = None) -> tuple[str, str]:
     forward = _FORWARD_BITS + growth
     backward = _BACKWARD_BITS + growth
     if bits is not None:
-        is_number = isinstance(bits, numbers.Real) and not isinstance(bits, bool)
-        if not (is_number and _MIN_BITS <= bits <= _MAX_BITS):
+        if not (_is_number(bits) and _MIN_BITS <= bits <= _MAX_BITS):
             raise ValueError(f"bits={bits!r} is not a number from {_MIN_BITS} to {_MAX_BITS}")
         forward = backward = float(bits)
     first, second, later = (_spell(forward - visit * _SAVED) for visit in range(3))
     activations = f"delta({later},first={first},second={second},by=token,weighted)"
     return activations, f"{_spell(backward)},dither"
+
+
+def _is_number(bits: object) -> bool:
+    return isinstance(bits, numbers.Real) and not isinstance(bits, bool)
 
 
 def _spell(bits: float) -> str:

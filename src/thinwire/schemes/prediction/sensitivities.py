@@ -146,7 +146,8 @@ def protect_small_tokens(codes: NDArray[np.uint8], tokens: Tensor) -> NDArray[np
     raised[is_small] = np.maximum(raised[is_small], NEUTRAL + shortfalls // TOKEN_UNIT)
     # Only the ratios of the weights count, so the others make room.
     room = (raised.max() - 15).clip(0, _MOST_ROOM)
-    return (raised - room).clip(0, 15).astype(np.uint8)
+    fitted: NDArray[np.uint8] = (raised - room).clip(0, 15).astype(np.uint8)
+    return fitted
 
 
 def to_weights(codes: NDArray[np.uint8], unit: int) -> NDArray[np.float32]:
