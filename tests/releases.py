@@ -17,7 +17,9 @@ from tests.app.pooled_runs import TINY, text_in
 from tests.app.train.distributed import test_automatic
 from tests.blocks import ROOT
 from tests.distributed import (
+    test_coding_threads,
     test_data_parallel,
+    test_fast_edges,
     test_frozen,
     test_losses,
     test_own_pipelines,
@@ -49,6 +51,8 @@ test_hsdp_with_a_factor = test_sharded_meshes.test_hsdp_divides_by_the_given_fac
 test_sharded_clipping = test_sharded_meshes.test_sharded_stages_are_clipped_as_one_process
 test_the_one_line = test_own_pipelines.test_raw_links_change_nothing_under_a_schedule
 test_the_one_line_and_more = test_own_pipelines.test_raw_links_change_nothing_with_a_feature
+test_its_threads = test_coding_threads.test_threads_do_all_the_coding_and_change_no_bit
+test_its_fast_edges = test_fast_edges.test_edges_that_are_off_or_raw_change_nothing
 test_its_checkpoint = test_own_pipelines.test_a_distributed_checkpoint_resumes_to_the_bit
 test_its_start = test_own_pipelines.test_torch_starts_on_the_host_if_gloo_has_to_carry_its_messages
 test_auto = test_automatic.test_a_rank_of_two_stages_changes_its_plan_too

@@ -74,6 +74,7 @@ WHOLE = {
     "pipeline.one_line_loss --jobs bytes --steps 4 --seeds 0 --results out.jsonl": (
         r'"plan": "tile", .*"bits": 10\.'
     ),
+    "pipeline.one_line_speed coding --size 128 --json out.json": r'"bits=3.5", .*"back_s": \d',
     "pipeline.timeline timeline.svg": r"(?s)>1F1B<.*>Ahead1F1B<",
     "quality list": r"x Case\(",
 }
@@ -81,7 +82,6 @@ WHOLE = {
 FIRST_RESULTS = {
     "papers.compensator_mlp fashion-mnist": r"as trained [\d.]+, .* trained without [\d.]+",
     "papers.pca_convergence": r"gap 0.1 +plain +\d+ passes, with momentum +\d+",
-    "pipeline.own_pipeline loss --steps 4 --json out.json": r'{"stages": 2, .*"forward_bits": \[\d',
 }
 #: The command lines that are stopped before their first command, and the beginning of that command.
 FIRST_COMMANDS = {

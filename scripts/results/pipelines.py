@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import operator
 import statistics
 from collections.abc import Mapping
@@ -14,7 +16,7 @@ from scripts.results.tables import (
     find_row,
     find_seconds,
     format_bits,
-    format_mean,
+    format_increase,
     select_rows,
 )
 
@@ -195,29 +197,69 @@ def tabulate_codecs() -> Table:
     return Table(["", "ms", "Rival", "Speed-up"], rows, [sources.CODECS])
 
 
-def tabulate_own_pipeline_loss() -> Table:
-    runs = sources.OWN_LOSS.read_rows()
+def tabulate_one_line_loss() -> Table:
+    runs = sources.ONE_LINE_LOSS.read_rows()
+    jobs = {"finetune": "DistilGPT2", "bytes": "GPT on bytes", "tokens": "GPT on tokens"}
+    plans = {"default": "default", "bits=2.5": "`bits=2.5`", "tile": "`tile` and `int6`"}
+    cases = [
+        (job_label, plan_label, {"job": job, "plan": plan})
+        for job, job_label in jobs.items()
+        for plan, plan_label in plans.items()
+    ]
+    cases += [
+        ("GPT on tokens, one cut", "default", {"job": "tokens", "cuts": 1}),
+        ("GPT on bytes, four epochs", "default", {"job": "bytes", "epochs": 4}),
+        ("The same with dropout", "default", {"job": "bytes", "epochs": 4, "dropout": 0.1}),
+    ]
     rows = []
-    for epochs in (1, 4):
-        of_length = select_rows(runs, epochs=epochs)
-        by_epoch = zip(*map(operator.itemgetter("share_of_bytes"), of_length), strict=True)
-        row = [str(epochs), ", ".join(f"{statistics.mean(shares):.3f}" for shares in by_epoch)]
-        for stages in (2, 4):
-            seeds = select_rows(of_length, stages=stages)
-            row.append(format_mean([x["loss"] - x["uncompressed_loss"] for x in seeds], "+.4f"))
-        rows.append(row)
-    header = ["Epochs", "Share of float32's bytes, by epoch", "Loss above float32, 2 stages"]
-    return Table([*header, "4 stages"], rows, [sources.OWN_LOSS])
+    for job_label, plan_label, fields in cases:
+        case = {"text": "austen", "plan": "default", "cuts": 3, "epochs": 1, "dropout": 0} | fields
+        compressed = select_rows(runs, **case)
+        baselines = select_rows(runs, **case | {"plan": "uncompressed", "cuts": 0})
+        bits = statistics.mean(run["bits"] for run in compressed)
+        increase = format_increase(compressed, baselines, operator.itemgetter("loss"))
+        rows.append([job_label, plan_label, f"{bits:.2f}", increase])
+    header = ["Job", "Links", "Bits, both ways", "Loss above float32"]
+    return Table(header, rows, [sources.ONE_LINE_LOSS])
 
 
-def tabulate_own_pipeline_speed() -> Table:
-    runs = sources.OWN_SPEED.read_rows()
-    best_s = min(run["step_s"] for run in select_rows(runs, how="torch in bf16"))
+def tabulate_one_line_steps() -> Table:
+    runs = sources.ONE_LINE_STEPS.read_rows()
+
+    def find_best(how: str, mbit: int, fills_cache: bool = False) -> float:
+        found = select_rows(runs, how=how, mbit=mbit, fills_cache=fills_cache)
+        return min(float(run["step_s"]) for run in found)
+
+    mbits = sorted({run["mbit"] for run in runs})
+    labels = {"tile": "`tile` and `int6`", "default": "default", "bits=3.5": "`bits=3.5`"}
+    rows = [["torch in bf16", *(f"{find_best('bf16', mbit):.2f} s" for mbit in mbits), "", ""]]
+    for how, label in labels.items():
+        ratios = [find_best("bf16", mbit) / find_best(how, mbit) for mbit in mbits]
+        row = [label, *(f"{ratio:.2f}" for ratio in ratios)]
+        is_cached = how != "tile"
+        row.append(f"{find_best('bf16', 1000) / find_best(how, 1000, is_cached):.2f}")
+        rows.append([*row, _format_break_even(mbits, ratios)])
+    header = ["Speed-up over bf16", *(f"{mbit:,} Mbit/s" for mbit in mbits)]
+    header += ["First 8 steps at 1,000", "Stops paying at"]
+    return Table(header, rows, [sources.ONE_LINE_STEPS])
+
+
+def _format_break_even(mbits: list[int], ratios: list[float]) -> str:
+    """Return the bandwidth at which the speed-up is 1, by interpolating between logarithms."""
+    for (slow, above), (fast, below) in itertools.pairwise(zip(mbits, ratios, strict=True)):
+        if above >= 1 > below:
+            share = math.log(above) / math.log(above / below)
+            return f"{slow * (fast / slow) ** share / 1000:.1f} Gbit/s"
+    return f"over {mbits[-1] / 1000:g} Gbit/s"
+
+
+def tabulate_one_line_coding() -> Table:
+    steps = sources.ONE_LINE_STEPS.read_rows()
     rows = []
-    for schedule in ("GPipe", "1F1B", "Ahead1F1B"):
-        scheduled = select_rows(runs, schedule=schedule)
-        torch_s = find_row(scheduled, how="torch in bf16")["step_s"]
-        ours_s = find_row(scheduled, how="compress_pipeline", codecs="default")["step_s"]
-        rows.append([f"`{schedule}`", f"{torch_s:.2f}", f"{ours_s:.2f}", f"{best_s / ours_s:.1f}"])
-    header = ["Schedule", "Seconds per step with torch in bf16", "With `compress_pipeline`"]
-    return Table([*header, "Speed-up over bf16's best"], rows, [sources.OWN_SPEED])
+    for how, label in (("default", "default"), ("bits=3.5", "`bits=3.5`")):
+        run = find_row(sources.ONE_LINE_CODING.read_rows(), how=how)
+        ratios = [f"{run[key] / run['alone_s']:.2f}" for key in ("first_s", "later_s", "back_s")]
+        share = max(one["thread_cpu_s"] / one["cpu_s"] for one in select_rows(steps, how=how))
+        rows.append([label, f"{1000 * run['alone_s']:.0f} ms", *ratios, f"{share:.0%}"])
+    header = ["Links", "`entropy` alone", "First visit", "Later visit", "Gradient"]
+    return Table([*header, "Share in the training thread"], rows, [sources.ONE_LINE_CODING])

@@ -112,11 +112,17 @@ CODING = Source(
     "results/coding_at_real_size.json", "benchmarks.pipeline.coding_at_real_size", "4115d9de"
 )
 CODECS = Source("results/bench_codecs.json", "thinwire bench codecs", "770dda9e")
-OWN_LOSS = Source(
-    "results/own_pipeline_loss.json", "benchmarks.pipeline.own_pipeline loss", "b7437c16"
+ONE_LINE_LOSS = Source(
+    "results/one_line_loss.jsonl",
+    "benchmarks.pipeline.one_line_loss --results NEW",
+    "11f3cce6",
+    _EPYC,
 )
-OWN_SPEED = Source(
-    "results/own_pipeline_speed.json", "benchmarks.pipeline.own_pipeline speed", "047f73d8"
+ONE_LINE_STEPS = Source(
+    "results/one_line_steps.json", "benchmarks.pipeline.one_line_speed steps", "c015f24e"
+)
+ONE_LINE_CODING = Source(
+    "results/one_line_coding.json", "benchmarks.pipeline.one_line_speed coding", "c015f24e"
 )
 
 AQ_SGD_STUDY = _name_study("aq-sgd", "57b7ee1f", _XEON)
