@@ -128,8 +128,8 @@ def fail_to_encode(rank, world):
     x = torch.randn(8, 64)
     start = time.monotonic()
     with (
-        mock.patch.object(LinkCoder, "encode", side_effect=MemoryError("no room")),
-        pytest.raises((MemoryError, tw.LinkError), match="no room"),
+        mock.patch.object(LinkCoder, "encode", side_effect=MemoryError("out of memory")),
+        pytest.raises((MemoryError, tw.LinkError), match="out of memory"),
     ):
         [links.isend(x, 1) if rank == 0 else None, links.recv(x, 1 - rank)]
     return time.monotonic() - start

@@ -196,11 +196,11 @@ class _Message:
     def limit_refinements(self, step: int) -> DitherFields:
         """Return the dither without refinements of ``step`` that the symbols could not hold."""
         assert self.dither is not None
-        room = _LARGEST_SINK - self._classify_tokens(step)[self.dither.sinks]
-        room = np.minimum(room, (step - _FINEST) // _CLASS)
+        limits = _LARGEST_SINK - self._classify_tokens(step)[self.dither.sinks]
+        limits = np.minimum(limits, (step - _FINEST) // _CLASS)
         if not entropy.inverse(_step_size(step)):  # The last resort makes all values zero.
-            room[:] = 0
-        refinements = room.clip(0, self.dither.refinements).astype(np.uint8)
+            limits[:] = 0
+        refinements = limits.clip(0, self.dither.refinements).astype(np.uint8)
         return dataclasses.replace(self.dither, refinements=refinements)
 
     def finest_step(self, nbytes: int) -> int:

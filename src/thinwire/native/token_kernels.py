@@ -33,7 +33,7 @@ class _StreamMemory(threading.local):
         self._memory = np.empty((2, 0), np.float32)
 
     def reserve(self, nbytes: int) -> tuple[NDArray[np.uint16], NDArray[np.float32]]:
-        """Return room for ``nbytes`` of words, and for as many of escapes."""
+        """Return memory for ``nbytes`` of words, and for as many of escapes."""
         size = -(-nbytes // 4)
         if self._memory.shape[1] < size:
             # Numpy would ask for huge pages, of which the escapes use only a few bytes.

@@ -150,6 +150,8 @@ class Endpoint(LinkCoder):
         with compute_on_host():
             neighbours = meet_neighbours(self._transport, self._ranks, deadline, settings, carrier)
         self._neighbours = neighbours
+        on_this_host = sum(other.host == neighbours[address].host for other in neighbours)
+        self._local_ranks = max(on_this_host, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
         pairs = itertools.pairwise(places)
         links = sum(a != b and not is_fast(neighbours, a, b) for a, b in pairs)
         plans = choice.make_plans(links, None if stages is None else len(places) - 1)
@@ -185,10 +187,7 @@ class Endpoint(LinkCoder):
 
     def _start_thread(self, worker: Worker, device: torch.device) -> None:
         """Give a worker a thread, whose kernels share the cores that the stages leave idle."""
-        host = self._neighbours[self.address].host
-        in_group = sum(other.host == host for other in self._neighbours)
-        local_ranks = max(in_group, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
-        worker.start(functools.partial(use_spare_cores, device, local_ranks))
+        worker.start(functools.partial(use_spare_cores, device, self._local_ranks))
 
     # Sending.
 

@@ -48,9 +48,8 @@ class Padding(NamedTuple):
         positions = self.shape[1]
         lengths: list[int] = self.counts[:, 1].tolist()
         before, _, after = self.counts.unbind(1)
-        full_rows, rest = divmod(
-            int((before + after if self.is_sent else before > 0).sum()), positions
-        )
+        apart = before + after if self.is_sent else before > 0
+        full_rows, rest = divmod(int(apart.sum()), positions)
         return lengths + [positions] * full_rows + [rest] * (rest > 0)
 
     def find_targets(self) -> Tensor:

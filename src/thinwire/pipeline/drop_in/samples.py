@@ -73,9 +73,13 @@ class Identifier:
         #: divides the batch that the caller has seen, and a simulation may be given parts of it.
         self._needed: dict[int, tuple[Tensor, Tensor]] = {}
 
+    def forget_lengths(self) -> None:
+        """Send the padding of all rows again."""
+        self._needed = {}
+
     def set_lengths(self, inputs: Any, lengths: Any) -> None:
         """Replace the lengths of rows. Raises ValueError if they don't suit ``inputs``."""
-        self._needed = {}
+        self.forget_lengths()
         if lengths is None:
             return
         tensors, mask = _read_inputs(inputs)

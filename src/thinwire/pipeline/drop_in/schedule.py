@@ -152,7 +152,7 @@ def _guard_schedule(schedule: Any, links: Links) -> Links:
             result = step(*args, **kwargs)
         links.flush()
         links.end_step()
-        links.identifier.set_lengths(None, None)
+        links.identifier.forget_lengths()
         return result
 
     schedule.step = step_with_links  # ``schedule.eval`` calls it too.

@@ -39,6 +39,8 @@ from thinwire.pipeline.drop_in.lessons import MAX_LESSONS, Lesson
 from thinwire.pipeline.drop_in.samples import Samples, read_samples, to_sections
 from thinwire.pipeline.drop_in.worker import is_slow
 from thinwire.pipeline.edge import Coder, Decoder, Encoder
+from thinwire.pipeline.edge.encoder import count_max_bytes
+from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.schemes import Scheme, Value, Visit
 from thinwire.schemes.rows import to_rows
 from thinwire.store.references import ROW_OVERHEAD
@@ -196,9 +198,11 @@ class StreamSender(StreamEnd, Encoder):
         progress = self.begin_message(number, label.flags)
         visit = self.make_visit(number, progress.count, layout, label.samples)
 
-        with contextlib.ExitStack() as stack:
-            rows = layout.arrange(x, self._borrow(stack, layout.coded_shape, x.dtype))
-            sections, flags = self._encode_rows(rows, label, visit, stack)
+        with (
+            self._settings.buffers.borrow(layout.coded_shape, x.dtype) as buffer,
+            self._borrow_payload(buffer, label, visit) as out,
+        ):
+            sections, flags = self._encode_rows(layout.arrange(x, buffer), label, visit, out)
             flags |= Flag.TRANSPOSED * layout.is_transposed | Flag.UNPADDED * visit.padded
             run = progress.origin  # A gradient has no state, and names its activation instead.
             if answers is not None and Flag.TRAINING in answers.flags:
@@ -214,26 +218,23 @@ class StreamSender(StreamEnd, Encoder):
             progress.count += 1
         return data
 
-    def _borrow(
-        self, stack: contextlib.ExitStack, shape: tuple[int, ...], dtype: torch.dtype
-    ) -> Tensor:
-        return stack.enter_context(self._settings.buffers.borrow(shape, dtype))
+    def _borrow_payload(
+        self, like: Tensor, label: Label, visit: Visit
+    ) -> contextlib.AbstractContextManager[Tensor | None]:
+        """Lend memory for the payloads of rows ``like`` these, if they are large and compressed."""
+        if label.stream.is_exact or not is_slow(like):
+            return contextlib.nullcontext()
+        scheme = self.get_evaluation_scheme(label.flags, visit)
+        scheme = scheme or self.get_scheme(self.get_index(label.stream.number, visit))
+        nbytes = count_max_bytes(scheme, like.shape, torch.promote_types(like.dtype, torch.float32))
+        return self._settings.buffers.borrow((nbytes,), torch.uint8)
 
     def _encode_rows(
-        self, x: Tensor, label: Label, visit: Visit, stack: contextlib.ExitStack
+        self, x: Tensor, label: Label, visit: Visit, out: Tensor | None
     ) -> tuple[list[Section], Flag]:
-        """Return the sections of ``x``, whose payloads may end with ``stack``, and their flags."""
         index = self.get_index(label.stream.number, visit)
         microbatch = 0 if label.answers is None else label.answers.microbatch
         evaluation = self.get_evaluation_scheme(label.flags, visit)
-        out = None
-        if is_slow(x) and not label.stream.is_exact:
-            scheme = evaluation or self.get_scheme(index)
-            row_nbytes = scheme.row_nbytes(
-                x[0].numel(), torch.promote_types(x.dtype, torch.float32)
-            )
-            nbytes = scheme.told_nbytes(x.shape) + len(x) * row_nbytes
-            out = self._borrow(stack, (nbytes,), torch.uint8)
         is_due = self.error is None or self.counters.training.messages % _MEASURED_EVERY == 0
         measures = is_due and label.is_training and not label.stream.is_exact
         try:
@@ -291,8 +292,10 @@ def _measure_error(x: Tensor, y: Tensor, visit: Visit) -> float:
     """Return the norm of ``y - x`` over that of ``x``, on a sample of the values that are sent."""
     lengths = list(visit.lengths) if visit.padded else None
     stride = visit.values // _MEASURED_VALUES | 1  # An even one would often skip most channels.
-    exact, decoded = (valid_values(to_rows(one), lengths)[::stride].double() for one in (x, y))
-    return float((decoded - exact).norm() / exact.norm().clamp(min=1e-300))
+    exact, decoded = (valid_values(to_rows(one), lengths)[None, ::stride] for one in (x, y))
+    fidelity = Fidelity()
+    fidelity.add(exact, decoded, None)
+    return fidelity.report()["relative_error"] or 0.0  # Zeros have none.
 
 
 class StreamReceiver(StreamEnd, Decoder):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -23,6 +24,11 @@ from thinwire.utils import devices
 #: So many activations of a link may await their gradients. Those of a frozen stage never get any.
 MAX_UNANSWERED = 1024
 Tensors = Sequence[Tensor | None]
+
+
+def count_max_bytes(scheme: Scheme, shape: Sequence[int], dtype: torch.dtype) -> int:
+    """Return the size of an ``out`` that holds a scheme's payloads for a tensor of [rows, ...]."""
+    return scheme.told_nbytes(shape) + shape[0] * scheme.row_nbytes(math.prod(shape[1:]), dtype)
 
 
 class Encoded(NamedTuple):

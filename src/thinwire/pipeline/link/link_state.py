@@ -19,6 +19,7 @@ from thinwire.counters import Timers
 from thinwire.frame import Direction, Place
 from thinwire.network import Transport
 from thinwire.pipeline.edge import Coder
+from thinwire.pipeline.edge.encoder import count_max_bytes
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.probing import ProbePass, TensorPlace
 from thinwire.schemes import FastMessage, Receiver, Scheme, Sender, Value, Visit
@@ -376,8 +377,7 @@ class LinkEnd(Coder, ABC):
         """Return the maximum size of the payloads of a tensor of this shape."""
         scheme = self.active_scheme(boundary)
         if boundary.coded and scheme != Value(RAW) and not self.plan.dense:
-            most = scheme.told_nbytes(shape)
-            return most + shape[0] * scheme.row_nbytes(math.prod(shape[1:]), torch.float32)
+            return count_max_bytes(scheme, shape, torch.float32)
         return _count_raw_bytes(boundary, shape)
 
     def head_bytes(self, rows: int) -> int:

@@ -45,7 +45,7 @@ _MOST_OCTAVES = 16.0
 _OF_ROLES = (16, 1024)
 _OF_TOKENS = (4, 64)
 _SMALL = 4  # A token is small if it is so many times smaller than the median.
-_MOST_ROOM = 5  # codes
+_MAX_SHIFT = 5  # codes
 _CHANNEL_STEPS = 16  # over which the magnitudes of the channels are averaged
 
 
@@ -144,9 +144,9 @@ def protect_small_tokens(codes: NDArray[np.uint8], tokens: Tensor) -> NDArray[np
     shortfalls = logarithm(median / (2 * sizes[is_small]))
     raised = codes.astype(np.int64)
     raised[is_small] = np.maximum(raised[is_small], NEUTRAL + shortfalls // TOKEN_UNIT)
-    # Only the ratios of the weights count, so the others make room.
-    room = (raised.max() - 15).clip(0, _MOST_ROOM)
-    fitted: NDArray[np.uint8] = (raised - room).clip(0, 15).astype(np.uint8)
+    # Only the ratios of the weights count, so all codes may be shifted down.
+    shift = (raised.max() - 15).clip(0, _MAX_SHIFT)
+    fitted: NDArray[np.uint8] = (raised - shift).clip(0, 15).astype(np.uint8)
     return fitted
 
 
