@@ -216,8 +216,8 @@ SUITES = {
     "chaos": Suite(
         "runs that are killed, stopped and cut off",
         "tests/app/launch/faults.py",
-        turns=EVEN,
-        parts=4,
+        turns=(0, 2, 6),  # Turn 4 has the suite triton, which takes as long.
+        parts=3,
         is_light=True,
     ),
     "triton": Suite(

@@ -9,11 +9,11 @@ import sys
 import pytest
 
 
-def run_under_the_interpreter(script: str) -> None:
+def run_under_the_interpreter(script: str, *arguments: str) -> None:
     """``script`` has to end well without a word."""
     pytest.importorskip("triton")
     done = subprocess.run(
-        [sys.executable, "-W", "ignore", script],
+        [sys.executable, "-W", "ignore", script, *arguments],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         | {"TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1"},
         capture_output=True,

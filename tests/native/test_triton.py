@@ -10,6 +10,7 @@ import dataclasses
 import importlib.metadata
 import itertools
 import re
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -205,12 +206,14 @@ def check_places(device: str) -> Iterator[str]:
         yield "a reference moves by a negative scale"
 
 
-def mismatches(device: str) -> Iterator[str]:
-    """All that differs from the eager twin, over formats, sizes, dtypes and extreme values."""
+def check_formats(device: str) -> Iterator[str]:
     for fmt in formats((8, 128, 100, 0, 64, 32)):
         for n in (21, 300)[fmt.bits % 3 > 0 :]:
             if problem := check(normal(2, n, n), fmt, None, device):
                 yield f"{fmt} {n} values: {problem}"
+
+
+def check_extremes(device: str) -> Iterator[str]:
     few = list(formats((128, 100)))[::3]
     for fmt, (index, x) in zip(itertools.cycle(few), enumerate(cases() * 2)):
         if problem := check(x[:2], fmt, None, device):
@@ -232,6 +235,9 @@ def mismatches(device: str) -> Iterator[str]:
         fmt = IntegerFormat(4, 8, symmetric, False, True)
         if problem := check(torch.full((1, 16), -0.0), fmt, None, device):
             yield f"{fmt} negative zeros: {problem}"
+
+
+def check_changes(device: str) -> Iterator[str]:
     packed = [IntegerFormat(bits, 64, False, False, False) for bits in (8, 4)]
     kept: itertools.cycle[delta_reference.StorageFormat] = itertools.cycle(
         (torch.float32, torch.bfloat16, packed[0], torch.bfloat16, torch.float32, packed[1])
@@ -243,11 +249,20 @@ def mismatches(device: str) -> Iterator[str]:
         dtype = (torch.float32, torch.bfloat16)[k // 2 % 2]
         if problem := check_delta(x.to(dtype), m, fmt, how, sizes, device, k % 2 == 0):
             yield f"{fmt} change, {how} references, lengths {sizes}: {problem}"
-    yield from check_places(device)
 
 
-def test_every_program_equals_the_eager_twin_under_the_interpreter():
-    run_under_the_interpreter(__file__)
+#: Each yields what differs from the eager twin. In the interpreter, they take minutes together.
+CHECKS = {
+    "formats": check_formats,
+    "extremes": check_extremes,
+    "changes": check_changes,
+    "places": check_places,
+}
+
+
+@pytest.mark.parametrize("name", CHECKS)
+def test_every_program_equals_the_eager_twin_under_the_interpreter(name):
+    run_under_the_interpreter(__file__, name)
 
 
 @pytest.mark.gpu
@@ -257,7 +272,7 @@ def test_every_program_equals_the_eager_twin_on_a_gpu():
     if not torch.cuda.is_available():
         pytest.skip("no CUDA device: torch.cuda.is_available() is false")
     large = IntegerFormat(4, 128, False, False, False)
-    assert list(mismatches("cuda")) == []
+    assert [line for compare in CHECKS.values() for line in compare("cuda")] == []
     assert check(normal(7, 100_003, 8), large, None, "cuda") == ""
 
 
@@ -373,5 +388,5 @@ def test_a_rotated_format_is_refused_before_anything_is_done(call):
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    for line in mismatches("cpu"):
+    for line in CHECKS[sys.argv[1]]("cpu"):
         print(line)
