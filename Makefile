@@ -35,7 +35,7 @@ CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 demo: $(VENV)/installed
 	@$(RUN) scripts.demo $(ARGS)
 
-# 6 to 9 minutes on two cores. A process that is done takes over tests of the other one. For a
+# 6 to 13 minutes on two cores. A process that is done takes over tests of the other one. For a
 # debugger: ARGS="-n 0 --pdb"
 test: $(VENV)/installed-dev
 	$(RUN) pytest -n 2 --dist worksteal -m 'not long and not gpu' $(ARGS)

@@ -22,7 +22,7 @@ from xml.etree import ElementTree
 
 ROOT = Path(__file__).parents[1]
 #: So many consecutive turns run every test.
-TURNS = 8
+TURNS = 16
 EVEN = range(0, TURNS, 2)
 ODD = range(1, TURNS, 2)
 #: The environment variable that tells a suite its turn, by which it may choose its seeds.
@@ -72,30 +72,32 @@ def _path(*folders: str) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join(str(ROOT / folder) for folder in folders)}
 
 
-# The turns are spread so that all take about as long. `.ci/run` adds the fuzzer to turns 1 and 5.
+# The turns are spread so that all take about as long. `.ci/run` adds the fuzzer to turn 9.
 SUITES = {
     "short": Suite("the tests of make test", f"{BOTH_CORES} -m 'not long and not gpu'"),
     "long": Suite(
         "the tests that it leaves out, except those of the suite recorded",
         f"{BOTH_CORES} -m 'long and not gpu' --ignore=tests/released --ignore=tests/decisions",
-        parts=8,
+        parts=TURNS,
     ),
-    # With the suite `short`, each turn runs all tests of these two folders.
+    # These guard what users have stored, so their turn comes more often.
     "recorded": Suite(
         "the long tests of earlier releases' stored runs, and of the recorded decisions",
         f"{BOTH_CORES} -m 'long and not gpu' tests/released tests/decisions",
+        parts=4,
     ),
     "simulated-cuda": Suite(
         "kernels and whole runs on two simulated CUDA devices",
         f"{BOTH_CORES} -m gpu",
         environment=_path("tests/fake_gpu") | {"FAKE_GPU": "cuda", "FAKE_GPU_COUNT": "2"},
+        turns=EVEN,
         parts=8,
     ),
     "simulated-mps": Suite(
         "whole runs on a simulated Apple GPU",
         f"{BOTH_CORES} -m gpu tests/devices",
         environment=_path("tests/fake_gpu") | {"FAKE_GPU": "mps"},
-        turns=EVEN,
+        turns=(1, 5, 9, 13),
         parts=4,
     ),
     "oldest": Suite(
@@ -104,21 +106,23 @@ SUITES = {
         "--noconftest tests/oldest.py",
         needs="build/oldest/installed",
         environment=_path("src"),
-        turns=(3,),
         is_light=True,
+        turns=(3,),
     ),
     "readme": Suite(
         "the README's lines on two hosts, in a plain install; it needs root",
         "tests/readme.py",
         needs="plain",
         is_light=True,
+        turns=(0, 8),
     ),
     "null-cuda": Suite(
         "blocks of published widths on the CUDA build of a plain install, without a card",
         "tests/null_cuda/suite.py",
         needs="plain",
-        parts=4,
         is_light=True,
+        turns=(2, 6, 10, 14),
+        parts=4,
     ),
     "torch": Suite(
         "what a release of torch can break, in a plain install or on TORCH=2.14.1",
@@ -127,12 +131,19 @@ SUITES = {
         environment=_path("src"),
         python=str(ROOT / WITH_TORCH / "bin/python"),
         is_light=True,
+        turns=(4, 12),
+        parts=2,
     ),
-    "zoo": Suite("the most used architectures", f"{BOTH_CORES} tests/zoo.py", turns=ODD, parts=4),
+    "zoo": Suite(
+        "the most used architectures",
+        f"{BOTH_CORES} tests/zoo.py",
+        turns=(1, 5, 9, 13),
+        parts=4,
+    ),
     "parity": Suite(
         "fine-tuning beside transformers, PEFT and TRL",
         f"{BOTH_CORES} tests/parity.py tests/parity_dpo.py",
-        turns=ODD,
+        turns=(3, 7, 11, 15),
         parts=4,
     ),
     "bitsandbytes": Suite(
@@ -148,77 +159,83 @@ SUITES = {
         "tests/deepspeed_suite.py",
         needs="build/deepspeed/installed",
         environment=_path("src", "build/deepspeed") | {"DS_ACCELERATOR": "cpu"},
-        turns=(7,),
         is_light=True,
+        turns=(9,),
     ),
     "megatron": Suite(
         "the example's adapter in Megatron-Core's schedules",
         "tests/megatron_suite.py",
         needs="build/megatron/installed",
         environment=_path("src", "build/megatron"),
-        turns=(1,),
         is_light=True,
+        turns=(1,),
     ),
     "gguf": Suite(
         "GGUF exports in llama.cpp, whose programs must be on PATH",
         f"{BOTH_CORES} tests/llama_cpp.py",
-        turns=EVEN,
+        turns=(2, 6, 10, 14),
         parts=4,
     ),
     "ollama": Suite(
         "the prompts of GGUF exports in Ollama, which must be on PATH; it needs root",
         "tests/ollama.py",
-        turns=(6,),
         is_light=True,
+        turns=(6,),
     ),
     "clients": Suite(
         "five published clients of OpenAI's API against serve; it needs root",
         "tests/clients/suite.py",
         needs="build/clients/installed",
-        turns=(2,),
         is_light=True,
+        turns=(2,),
     ),
     "combinations": Suite(
         "each allowed pair of distributed features",
         f"{BOTH_CORES} tests/combinations.py",
-        turns=EVEN,
+        turns=(0, 4, 8, 12),
         parts=4,
     ),
     "networks": Suite(
         "start and join behind routers; it needs root and nftables",
         "tests/app/launch/networks.py tests/app/launch/staying.py",
-        turns=ODD,
-        parts=4,
         is_light=True,
+        turns=(1, 7, 11, 15),
+        parts=4,
     ),
     "nights": Suite(
-        "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py", parts=8
+        "the coordinator in 500 simulated nights",
+        f"{BOTH_CORES} tests/nights/suite.py",
+        turns=ODD,
+        parts=8,
     ),
     "faults": Suite(
         "that short tests catch 30 faults, each planted in a copy of the source",
         f"{BOTH_CORES} tests/faults/suite.py",
+        turns=EVEN,
         parts=4,
     ),
     "stories": Suite(
         "seeded stories of fine-tuning, in which each record is accounted for",
         f"{BOTH_CORES} tests/stories/suite.py",
+        parts=4,
     ),
     "pipelines": Suite(
         "seeded pipelines with compressed links, beside plain torch",
         "tests/distributed/drawn/suite.py",
+        parts=2,
     ),
     "real-gradients": Suite(
         "the gradients of SmolLM2-135M under compress_pipeline and tw.Pipeline; it downloads that",
         "tests/distributed/real_gradients.py",
-        turns=(5,),
         is_light=True,
+        turns=(5,),
     ),
     "chaos": Suite(
         "runs that are killed, stopped and cut off",
         "tests/app/launch/faults.py",
-        turns=(0, 2, 6),  # Turn 4 has the suite triton, which takes as long.
-        parts=3,
         is_light=True,
+        turns=(0, 8, 10, 11, 13, 14),
+        parts=6,
     ),
     "triton": Suite(
         "the GPU kernels, compiled and in Triton's interpreter",
@@ -227,7 +244,8 @@ SUITES = {
         needs="build/triton/installed",
         environment=_path("src", "build/triton"),
         is_light=True,
-        turns=(4,),
+        turns=(4, 12),
+        parts=2,
     ),
     "aarch64": Suite(
         "the kernels in an emulator; it needs CMake, g++-aarch64-linux-gnu and qemu-user-static",

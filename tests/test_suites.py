@@ -47,12 +47,11 @@ def test_consecutive_turns_run_all_tests_of_a_suite_equally_often(name):
     assert len({*runs.values()}) == 1
 
 
-def test_the_folders_that_the_suite_long_ignores_run_whole_in_every_turn():
+def test_the_folders_that_the_suite_long_ignores_are_the_suite_recorded():
     long, recorded = (shlex.split(suites.SUITES[name].arguments) for name in ("long", "recorded"))
     ignored = [word.removeprefix("--ignore=") for word in long if word.startswith("--ignore=")]
     assert ignored == ["tests/released", "tests/decisions"]
     assert recorded == [word.removeprefix("--ignore=") for word in long]
-    assert {*map(suites.SUITES["recorded"].choose_part, range(suites.TURNS))} == {(0, 1)}
 
 
 def test_a_suite_of_another_turn_is_not_built_and_the_summary_names_its_turn(monkeypatch, capsys):
