@@ -90,7 +90,7 @@ SUITES = {
         "kernels and whole runs on two simulated CUDA devices",
         f"{BOTH_CORES} -m gpu",
         environment=_path("tests/fake_gpu") | {"FAKE_GPU": "cuda", "FAKE_GPU_COUNT": "2"},
-        turns=EVEN,
+        turns=ODD,
         parts=8,
     ),
     "simulated-mps": Suite(
@@ -107,7 +107,7 @@ SUITES = {
         needs="build/oldest/installed",
         environment=_path("src"),
         is_light=True,
-        turns=(3,),
+        turns=(10,),
     ),
     "readme": Suite(
         "the README's lines on two hosts, in a plain install; it needs root",
@@ -160,7 +160,7 @@ SUITES = {
         needs="build/deepspeed/installed",
         environment=_path("src", "build/deepspeed") | {"DS_ACCELERATOR": "cpu"},
         is_light=True,
-        turns=(9,),
+        turns=(13,),
     ),
     "megatron": Suite(
         "the example's adapter in Megatron-Core's schedules",
@@ -168,7 +168,7 @@ SUITES = {
         needs="build/megatron/installed",
         environment=_path("src", "build/megatron"),
         is_light=True,
-        turns=(1,),
+        turns=(11,),
     ),
     "gguf": Suite(
         "GGUF exports in llama.cpp, whose programs must be on PATH",
@@ -199,7 +199,7 @@ SUITES = {
         "start and join behind routers; it needs root and nftables",
         "tests/app/launch/networks.py tests/app/launch/staying.py",
         is_light=True,
-        turns=(1, 7, 11, 15),
+        turns=(1, 5, 11, 15),
         parts=4,
     ),
     "nights": Suite(
@@ -228,14 +228,14 @@ SUITES = {
         "the gradients of SmolLM2-135M under compress_pipeline and tw.Pipeline; it downloads that",
         "tests/distributed/real_gradients.py",
         is_light=True,
-        turns=(5,),
+        turns=(8,),
     ),
     "chaos": Suite(
         "runs that are killed, stopped and cut off",
         "tests/app/launch/faults.py",
         is_light=True,
-        turns=(0, 8, 10, 11, 13, 14),
-        parts=6,
+        turns=(0, 3, 13, 14),
+        parts=4,
     ),
     "triton": Suite(
         "the GPU kernels, compiled and in Triton's interpreter",
@@ -251,13 +251,13 @@ SUITES = {
         "the kernels in an emulator; it needs CMake, g++-aarch64-linux-gnu and qemu-user-static",
         "tests/native/aarch64.py",
         is_light=True,
-        turns=(5,),
+        turns=(7,),
     ),
     "windows": Suite(
         "the kernels under Wine; it needs CMake, clang, lld, g++-mingw-w64-x86-64-posix and Wine",
         "tests/native/windows.py",
         is_light=True,
-        turns=(0,),
+        turns=(3,),
     ),
     "wheel": Suite(
         "the sdist, and wheels with and without a compiler",
