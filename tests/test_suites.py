@@ -54,6 +54,12 @@ def test_the_folders_that_the_suite_long_ignores_are_the_suite_recorded():
     assert recorded == [word.removeprefix("--ignore=") for word in long]
 
 
+def test_any_four_consecutive_turns_run_the_suite_recorded_whole():
+    for first in range(suites.TURNS):
+        parts = map(suites.SUITES["recorded"].choose_part, range(first, first + 4))
+        assert {*parts} == {(0, 4), (1, 4), (2, 4), (3, 4)}
+
+
 def test_a_suite_of_another_turn_is_not_built_and_the_summary_names_its_turn(monkeypatch, capsys):
     suite = suites.Suite("", "", needs="no-such-target", turns=(1,))
     monkeypatch.setattr(suites, "SUITES", {"rare": suite})
