@@ -25,9 +25,6 @@ from thinwire.utils._torch_internals import has_forward_hooks, own_parameters
 class Linear(lora.Linear):
     """PEFT's layer with one plain adapter; in any other state it runs PEFT's own forward pass."""
 
-    #: Whether the base's product is added to the adapter's before they are rounded to 16 bits.
-    rounds_once = False
-
     def forward(self, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if self.disable_adapters or self.merged or args or kwargs:
             return super().forward(x, *args, **kwargs)
@@ -35,7 +32,7 @@ class Linear(lora.Linear):
             return bound(x)
         (name,) = self.active_adapters
         rows = x.flatten(0, -2)
-        if self.rounds_once and _can_round_once(self.base_layer, rows):
+        if _can_round_once(self.base_layer, rows):
             summed = self._forward_rounding_once(rows, name)
             return summed.view(*x.shape[:-1], summed.shape[-1])
         result: Tensor = self.base_layer(rows)
@@ -108,12 +105,11 @@ def _can_round_once(layer: nn.Module, x: Tensor) -> bool:
     return type(layer) is nn.Linear and layer.weight.itemsize == 2
 
 
-def cast_small_matrices(model: nn.Module, rounds_once: bool = False) -> None:
+def cast_small_matrices(model: nn.Module) -> None:
     """Give the linear LoRA layers of a model the lean forward pass, in place."""
     for module in model.modules():
         if type(module) is lora.Linear:
             module.__class__ = Linear
-            vars(module)["rounds_once"] = rounds_once
 
 
 def keep_masters(model: nn.Module) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 
 from thinwire.app.config.checkpoint import STEPS_AT_RISK as STEPS_AT_RISK
 from thinwire.app.config.checkpoint import CheckpointConfig as CheckpointConfig
+from thinwire.app.config.data import RULES as RULES
 from thinwire.app.config.data import WHOLE as WHOLE
 from thinwire.app.config.data import DataConfig as DataConfig
 from thinwire.app.config.field import PROCESSES, Bounds, PathKind, Role
@@ -52,8 +53,6 @@ from thinwire.app.config.parallel import ParallelConfig as ParallelConfig
 from thinwire.app.config.parallel import PipelineConfig as PipelineConfig
 from thinwire.app.config.traffic import TrafficConfig
 from thinwire.app.config.training import TrainConfig as TrainConfig
-from thinwire.app.data.rules import RULES as RULES
-from thinwire.app.data.rules import switches
 from thinwire.utils.console.errors import ConfigError as ConfigError
 
 BY_TASK = "default"  # the optimizer that suits the task
@@ -214,12 +213,12 @@ class Config:
     @property
     def has_bf16_vocab(self) -> bool:
         """Whether the embedding and the head are stored in bfloat16, beside quantized blocks."""
-        return self.model.dtype in QUANTIZED and switches(self.data.rules).narrows_beside_quantized
+        return self.model.dtype in QUANTIZED
 
     @property
     def uses_fastest_dtype(self) -> bool:
         """Whether each accelerator multiplies in the dtype that is fastest on it."""
-        is_default = self.has_bf16_vocab and switches(self.data.rules).suits_dtype_to_device
+        is_default = self.has_bf16_vocab
         return self.train.precision == "fastest" or (self.train.precision == "auto" and is_default)
 
     @property
@@ -233,9 +232,7 @@ class Config:
 
         A run that began with earlier rules keeps its arithmetic, unless it asks for the new one.
         """
-        is_default = switches(self.data.rules).trims_microbatches
-        is_asked = is_default or self.pipeline.microbatch_tokens is not None
-        return is_asked and KINDS[self.model.kind] in TEXTS and not self.needs_padding
+        return KINDS[self.model.kind] in TEXTS and not self.needs_padding
 
     @property
     def may_share_prefixes(self) -> bool:

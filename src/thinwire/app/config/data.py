@@ -19,8 +19,9 @@ from thinwire.app.config.kinds import (
     TOKEN_CLASSIFIER,
     VISION,
 )
-from thinwire.app.data.rules import RULES
 from thinwire.utils.console.errors import ConfigError
+
+RULES = 10
 
 
 def _parse_weighted(entry: str) -> tuple[str, float]:
@@ -241,8 +242,3 @@ class DataConfig:
     def is_whole(self) -> bool:
         """Whether the data are only evaluated, so that all of them are validation samples."""
         return self.validation == WHOLE
-
-    @property
-    def reading_rules(self) -> int:
-        """The rules by which files become tokens: today's for data that are only evaluated."""
-        return RULES if self.is_whole else self.rules

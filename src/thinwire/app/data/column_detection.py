@@ -25,7 +25,6 @@ from thinwire.app.data.columns import (
 )
 from thinwire.app.data.media_columns import has_media, is_image_column
 from thinwire.app.data.message_parts import parse_flag
-from thinwire.app.data.rules import rules_for_finding_chats, switches
 from thinwire.utils.errors import DataError
 from thinwire.utils.spec import nearest
 
@@ -36,8 +35,6 @@ _MOST_CLASSES = 50  # of a column that is taken for the label by what is in it
 def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
     """Find the columns of a table from its first rows; ``where`` names it in a DataError."""
     finder = _Finder(names, rows, wanted, where)
-    if wanted.exact:
-        return finder.find_exact()
     if wanted.preferences:
         return finder.find_preferences()
     label = finder.find_label()
@@ -54,10 +51,10 @@ def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str)
     elif wanted.labelled is None and wanted.label is None:
         if found.kind not in ("text", "pair"):
             label = None  # of a conversation it is rarely what is to be learned
-        elif label is None and not wanted.by_name:
+        elif label is None:
             label = finder.find_sure_label(used | {part})
     found = dataclasses.replace(found, label=label, part=part)
-    return finder.complete(found) if switches(wanted.rules).checks_columns else found
+    return finder.complete(found)
 
 
 def extend_columns(
@@ -152,16 +149,6 @@ class _Finder:
     wanted: Wanted
     where: str
 
-    def find_exact(self) -> Columns:
-        usual = next((name for name in ("text", "messages") if name in self.names), None)
-        text = self.look_up(self.wanted.text, "text") if self.wanted.text else usual
-        if text is None:
-            raise self._explain_no_text()
-        label = None
-        if self.wanted.labelled is not False:
-            label = self.look_up(self.wanted.label or "label", "label")
-        return self._use_column(text, label)
-
     def find_preferences(self) -> Columns:
         """The columns of a prompt, if it has any, and of its chosen and its rejected answer."""
         answers = self.find_ranked_answers()
@@ -196,7 +183,7 @@ class _Finder:
                 return name, name
         others = self._select({column_names.REJECTED_RESPONSE, column_names.REJECTED_MESSAGES})
         others = [name for name in others if self._collect(name)]
-        if not others or not switches(self.wanted.rules).reads_pair_forms:
+        if not others:
             return None
         ones = [name for name in self._select(column_names.CHATS) if self._ends_with_answers(name)]
         ones += self._select(column_names.ANSWERS)
@@ -239,7 +226,7 @@ class _Finder:
         """Return the two texts that a classifier reads together, if there are two."""
         given, labelled = self.wanted.text, self.wanted.labelled
         classifies = labelled or (labelled is None and label)
-        if not (switches(self.wanted.rules).reads_text_pairs and classifies):
+        if not (classifies):
             return None
         if given is None:
             for first, second in column_names.TEXT_PAIRS:
@@ -255,8 +242,7 @@ class _Finder:
         """The columns of the first row, if rows have several shapes and each of these is usual."""
         wanted = self.wanted
         shapes = {(*(n for n in row if row[n] not in (None, "")),): row for row in self.rows}
-        may_mix = switches(wanted.rules).mixes_row_shapes
-        if not may_mix or wanted.text or wanted.labelled or len(shapes) < 2:
+        if wanted.text or wanted.labelled or len(shapes) < 2:
             return None
         found = [match_shape(names, row, wanted) for names, row in shapes.items()]
         return None if None in found else found[0]
@@ -292,8 +278,6 @@ class _Finder:
 
     def _find_images(self, found: Columns) -> tuple[str, ...]:
         """Return the columns that have images beside conversations, whatever their names are."""
-        if not switches(self.wanted.rules).reads_images:
-            return ()
         folders = image_chats.list_folders([self.where], self.wanted.copied_from)
         of_question = found.text if found.kind == "exchange" else ()
         return tuple(
@@ -317,11 +301,11 @@ class _Finder:
             if name in images and self.wanted.images is False:
                 continue
             cells = self._collect(name)
-            if name in images or has_media(self._plain[name], cells, self.wanted.rules):
+            if name in images or has_media(self._plain[name], cells):
                 reason = "it has nothing that can be read as an image"
                 if column_names.SOUND_AND_VIDEO_WORDS.search(self._plain[name]):
                     reason = "sound and video can't be trained on"
-                elif not (self.wanted.images and switches(self.wanted.rules).reads_images):
+                elif not (self.wanted.images):
                     reason = self.wanted.explain_no_images()
                 columns = ",".join([*found.text, *filter(None, [found.answer])])
                 advice = f"to leave them out, set --data.text {columns}"
@@ -340,7 +324,7 @@ class _Finder:
         """Return the column that a setting names: exactly, else in another spelling."""
         if name in self.names:
             return name
-        same = [] if self.wanted.exact else self._select({fold_name(name)})
+        same = self._select({fold_name(name)})
         if len(same) != 1:
             raise DataError(
                 f"{self.where}: there is no column '{name}'{nearest(name, self.names)}; set "
@@ -355,7 +339,7 @@ class _Finder:
             return None
         if given is not None:
             return self.look_up(given, "label")
-        gold = column_names.GOLD if switches(self.wanted.rules).prefers_gold_labels else set()
+        gold = column_names.GOLD
         for names in ({"label"}, {"labels"}, gold, column_names.LABELS):
             found = [name for name in self._select(names) if name != self.wanted.text]
             if names is column_names.LABELS:
@@ -399,8 +383,7 @@ class _Finder:
             if name in used or not values or len(values) > _MOST_SPLITS:
                 continue
             parts = set(map(splits.find_split, values))
-            skips_unknown = switches(self.wanted.rules).skips_unknown_splits
-            if skips_unknown and "split" in fold_name(name) and "train" in parts:
+            if "split" in fold_name(name) and "train" in parts:
                 return name  # rows of other splits are left out
             if None not in parts and (name in usual or (len(parts) > 1 and "train" in parts)):
                 return name
@@ -468,7 +451,7 @@ class _Finder:
         return self._use_column(name, label)
 
     def _use_column(self, name: str, label: str | None) -> Columns:
-        if self.wanted.exact or not self._is_chat(name):
+        if not self._is_chat(name):
             return Columns("text", (name,), label=label)
         return self._add_system(Columns("messages", (name,), label=label))
 
@@ -479,7 +462,7 @@ class _Finder:
         )
         found = dataclasses.replace(found, system=system, history=history, tools=tools)
         has_template = not (self.wanted.plain or self.wanted.pairs)
-        if has_template and switches(self.wanted.rules).reads_template_arguments:
+        if has_template:
             arguments = next(iter(self._select(column_names.TEMPLATE_ARGUMENTS)), None)
             found = dataclasses.replace(found, template_arguments=arguments)
         return found
@@ -516,10 +499,8 @@ class _Finder:
 
     def _is_further(self, name: str, prompt: str) -> bool:
         """Return whether a column is written into the question."""
-        if not switches(self.wanted.rules).reads_structured_cells:
-            return self._has_texts(name)
         values = map(conversations.parse_cell, self._collect(prompt))
-        decoded = (conversations.decode_messages(x, self.wanted.rules) for x in values)
+        decoded = (conversations.decode_messages(x) for x in values)
         is_chat = any(map(conversations.are_messages, decoded))
         return bool(self._collect(name)) and not is_chat
 
@@ -543,10 +524,9 @@ class _Finder:
 
     def _ends_with_answers(self, chat: str) -> bool:
         """Return whether some conversation in a column ends with a message of the assistant."""
-        rules = rules_for_finding_chats(self.wanted.rules)
         # A malformed conversation is reported with its line when its row is read.
-        chats = [x for x in self._collect(chat) if conversations.is_conversation(x, rules)]
-        last = [conversations.read(value, rules)[-1]["role"] for value in chats]
+        chats = [x for x in self._collect(chat) if conversations.is_conversation(x)]
+        last = [conversations.read(value)[-1]["role"] for value in chats]
         return conversations.ASSISTANT in last
 
     def _find_preferred(self) -> Columns | None:
@@ -560,7 +540,7 @@ class _Finder:
         others = [name for name in self.names if name != label and self._has_texts(name)]
         found = [name for name in others if self._has_sentences(name)]
         chats = [name for name in self.names if self._holds_conversations(name)]
-        if switches(self.wanted.rules).checks_columns and not chats:
+        if not chats:
             self._check_nested(found or others, bool(found))
         for some in (chats, found, others):
             if len(some) == 1:
@@ -630,17 +610,15 @@ class _Finder:
             bool(values)
             and all(isinstance(value, list | dict) for value in others)
             and (
-                all(conversations.is_conversation(text, self.wanted.rules) for text in texts)
+                all(conversations.is_conversation(text) for text in texts)
                 or all(map(conversations.looks_like_chat, texts))
             )
         )
 
     def _holds_conversations(self, name: str) -> bool:
-        rules = self.wanted.rules
         values = self._collect(name)
-        if switches(rules).reads_structured_cells:
-            values = [value for value in values if value]
-        return bool(values) and all(conversations.is_conversation(x, rules) for x in values)
+        values = [value for value in values if value]
+        return bool(values) and all(conversations.is_conversation(x) for x in values)
 
     def _explain_tie(self, names: Iterable[str], what: str, option: str) -> DataError:
         *most, last = (f"'{name}'" for name in names)

@@ -12,7 +12,6 @@ from typing import Any, Literal
 
 from thinwire.app.data import column_names
 from thinwire.app.data.column_names import fold_name
-from thinwire.app.data.rules import RULES, switches
 from thinwire.utils.errors import DataError
 
 Rows = Sequence[Mapping[str, Any]]
@@ -143,12 +142,9 @@ class Wanted:
         label: The value of ``--data.label``.
         labelled: Whether labels are needed. With None, they are read if there are any.
         answers: Whether only answers are learned, so that conversations are preferred to texts.
-        by_name: Whether only a column with a usual name can be the label.
-        exact: Whether only the first release's column names count, and texts stay unchanged.
         plain: Whether conversations become texts too.
         tagged: Whether the records are words with tags.
         pairs: Whether the records are source and target texts.
-        rules: The value of ``data.rules``, by which files belong to splits.
         completions: Whether the start of an answer is marked, since only the answer is learned.
         has_classes: Whether the classes are known beforehand.
         preferences: Whether the records are pairs of a chosen and a rejected answer.
@@ -162,12 +158,9 @@ class Wanted:
     label: str | None = None
     labelled: bool | None = None
     answers: bool = False
-    by_name: bool = False
-    exact: bool = False
     plain: bool = False
     tagged: bool = False
     pairs: bool = False
-    rules: int = RULES
     completions: bool = False
     has_classes: bool = False
     preferences: bool = False
@@ -180,8 +173,6 @@ class Wanted:
         """Return the reason why the images of a chat are not read."""
         if self.preferences:
             return "--dpo can't train on images"
-        if not switches(self.rules).reads_images:
-            return "the data rules of this run read no images"
         if self.images is False:
             return "the model has no vision tower, or --data.max-pixels is 0"
         return "images are read only for a pretrained language model with a vision tower"

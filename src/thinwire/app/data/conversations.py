@@ -18,7 +18,6 @@ from typing import Any
 
 from thinwire.app.data import message_parts
 from thinwire.app.data.broken_rows import CellError
-from thinwire.app.data.rules import RULES, rules_for_finding_chats, switches
 
 Message = dict[str, Any]
 
@@ -71,26 +70,25 @@ class EmptyError(ValueError):
         self.reason = reason
 
 
-def read(value: Any, rules: int = RULES) -> list[Message]:
+def read(value: Any) -> list[Message]:
     """Return the messages of a conversation in any of its usual forms; JSON of one, too.
 
     ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
     """
-    value = _split_printed_texts(value, rules)
+    value = _split_printed_texts(value)
     value = parse_literal(value) if isinstance(value, str) else value
     if isinstance(value, Mapping):
         inner = next((value[name] for name in _INSIDE if name in value), None)
-        if inner is not None and switches(rules).converts_chat_forms:
-            chat = add_system(read(inner, rules), value.get(SYSTEM), rules)
-            if switches(rules).reads_template_arguments:
-                chat = add_template_arguments(chat, value.get(TEMPLATE_ARGUMENTS))
-            return add_tools(chat, value.get("tools"), rules)
+        if inner is not None:
+            chat = add_system(read(inner), value.get(SYSTEM))
+            chat = add_template_arguments(chat, value.get(TEMPLATE_ARGUMENTS))
+            return add_tools(chat, value.get("tools"))
         value = _transpose(value) if inner is None else inner
     if not isinstance(value, Sequence) or isinstance(value, str | bytes) or not value:
         raise ValueError("is not a list of messages with role and content")
-    value = decode_messages(value, rules)
+    value = decode_messages(value)
     if all(isinstance(entry, str) for entry in value):  # who speaks takes turns
-        if switches(rules).decodes_listed_json and any(map(_ANY_MESSAGE.match, value)):
+        if any(map(_ANY_MESSAGE.match, value)):
             raise ValueError("has a message as a text that is not valid JSON")
         return [
             {"role": ASSISTANT if place % 2 else USER, "content": said}
@@ -98,31 +96,31 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
         ]
     messages: list[Message] = []
     for entry in value:
-        for one in _rewrite(entry, rules) if switches(rules).converts_chat_forms else [entry]:
-            messages += _read_entry(one, len(messages) + 1, rules)
+        for one in _rewrite(entry):
+            messages += _read_entry(one, len(messages) + 1)
     if not messages:
         raise EmptyError("has no messages", "no text")
-    return _merge_calls(messages) if switches(rules).merges_calls else messages
+    return _merge_calls(messages)
 
 
-def decode_messages(value: Any, rules: int) -> Any:
+def decode_messages(value: Any) -> Any:
     """Return a list of messages that are each a JSON text as objects; other values as they are.
 
     A damaged message stays a text among the objects, so that ``read`` refuses it.
     """
-    texts = _split_printed_texts(value, rules)
+    texts = _split_printed_texts(value)
     is_listed = isinstance(texts, list) and any(isinstance(entry, str) for entry in texts)
-    if not is_listed or not switches(rules).decodes_listed_json:
+    if not is_listed:
         return value
     entries = [_decode_object(entry) for entry in texts]
     return entries if any(map(is_message, entries)) else value
 
 
-def _split_printed_texts(value: Any, rules: int) -> Any:
+def _split_printed_texts(value: Any) -> Any:
     """Return the JSON texts of a list that datasets has printed into a CSV cell without commas,
     which Python would read as one text; other values as they are."""
     is_printed = isinstance(value, str) and _PRINTED_OBJECTS.fullmatch(value)
-    if is_printed and switches(rules).decodes_listed_json:
+    if is_printed:
         with contextlib.suppress(ValueError):
             return [parse_literal(text) for text in re.findall(_PRINTED_OBJECT, value)]
     return value
@@ -159,7 +157,7 @@ def _continues_turn(last: Message, call: Message) -> bool:
     return is_learned(last) == is_learned(call) and not both_think
 
 
-def _rewrite(entry: Any, rules: int) -> list[Any]:
+def _rewrite(entry: Any) -> list[Any]:
     """Return the usual form of a message, which may be none or several."""
     if not isinstance(entry, Mapping):
         return [entry]
@@ -179,10 +177,7 @@ def _rewrite(entry: Any, rules: int) -> list[Any]:
     said = next((key for key in SAID if entry.get(key) is not None), None)
     is_null = said is None and any(key in entry for key in SAID)
     role = get_role(entry[speaker])
-    if not switches(rules).reads_empty_messages:
-        if role == SYSTEM and is_null:
-            return []
-    elif role == SYSTEM and (said is None or entry[said] == []):
+    if role == SYSTEM and (said is None or entry[said] == []):
         others = {key for key, value in entry.items() if value not in (None, [])} - {speaker}
         if "tools" in others:
             entry = {**entry, said or "content": ""}
@@ -190,7 +185,7 @@ def _rewrite(entry: Any, rules: int) -> list[Any]:
             return []
     elif role == TOOL and said and message_parts.is_tool_data(entry[said]):
         entry = {**entry, said: message_parts.format_result(entry[said])}
-    return message_parts.rewrite(entry, speaker, said, rules)
+    return message_parts.rewrite(entry, speaker, said)
 
 
 def get_role(speaker: Any) -> str | None:
@@ -257,15 +252,15 @@ def are_messages(value: Any) -> bool:
     return isinstance(value, list) and any(map(is_message, value))
 
 
-def is_conversation(value: Any, rules: int = RULES) -> bool:
+def is_conversation(value: Any) -> bool:
     """Return whether ``read`` takes it."""
     if isinstance(value, str) and value.lstrip()[:1] not in ("[", "{"):
         return False
-    value = decode_messages(value, rules)
+    value = decode_messages(value)
     if isinstance(value, list) and all(isinstance(entry, str) for entry in value):
         return False  # words of another kind
     try:
-        return bool(read(value, rules_for_finding_chats(rules)))
+        return bool(read(value))
     except ValueError:
         return False
 
@@ -278,21 +273,19 @@ def is_message(value: Any) -> bool:
     return _fold_role(speaker) in _ROLES and any(key in value for key in (*SAID, "tool_calls"))
 
 
-def make_exchange(
-    prompt: Any, answer: Any, marked: bool = False, rules: int = RULES
-) -> list[Message]:
+def make_exchange(prompt: Any, answer: Any, marked: bool = False) -> list[Message]:
     """Return the messages of a question and its answer, each a text or a list of messages.
 
     The answer's messages may include the question. With ``marked``, the first message of the answer
     gets the mark that ``find_completion`` reads.
     """
-    said = read_side(answer, ASSISTANT, rules)
+    said = read_side(answer, ASSISTANT)
     if said[0]["role"] != ASSISTANT:
         return said
     if marked:
         are_texts = isinstance(prompt, str) and isinstance(answer, str | int | float)
         said[0] = said[0] | {COMPLETION: "text" if are_texts else "messages"}
-    return [*read_side(prompt, USER, rules), *said]
+    return [*read_side(prompt, USER), *said]
 
 
 def find_completion(messages: Sequence[Message]) -> tuple[int, bool]:
@@ -313,28 +306,27 @@ def mask_prompt(messages: Sequence[Message]) -> list[Message]:
     return [*prompt, *completion]
 
 
-def add_system(messages: list[Message], system: Any, rules: int = RULES) -> list[Message]:
+def add_system(messages: list[Message], system: Any) -> list[Message]:
     """Prepend the text of a system column, unless the conversation has a system message."""
     if not system or messages[0]["role"] == SYSTEM:
         return messages
-    said = _read_content(system, rules)
+    said = _read_content(system)
     return [{"role": SYSTEM, "content": said}, *messages] if said.strip() else messages
 
 
-def add_tools(messages: list[Message], tools: Any, rules: int = RULES) -> list[Message]:
+def add_tools(messages: list[Message], tools: Any) -> list[Message]:
     """Add the ``tools`` that the assistant may call, with names and parameters, to the first
     message."""
     if not tools:
         return messages
-    tools = _split_printed_texts(tools, rules)
+    tools = _split_printed_texts(tools)
     tools = parse_literal(tools) if isinstance(tools, str) else tools
-    if isinstance(tools, list) and switches(rules).decodes_listed_json:
+    if isinstance(tools, list):
         tools = [_decode_object(tool) for tool in tools]
     if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
         raise ValueError("has tools that are not a list of objects")
-    if switches(rules).converts_tool_forms:
-        tools = [one for tool in tools for one in _list_functions(tool)]
-    functions = [tool if "function" in tool else _to_function(tool, rules) for tool in tools]
+    tools = [one for tool in tools for one in _list_functions(tool)]
+    functions = [tool if "function" in tool else _to_function(tool) for tool in tools]
     return [{**messages[0], "tools": functions}, *messages[1:]] if functions else messages
 
 
@@ -359,10 +351,9 @@ def _list_functions(tool: Mapping[str, Any]) -> list[Any]:
     return list(group or ()) if is_group else [tool]
 
 
-def _to_function(tool: Mapping[str, Any], rules: int) -> dict[str, Any]:
+def _to_function(tool: Mapping[str, Any]) -> dict[str, Any]:
     names = {}
-    if switches(rules).converts_chat_forms:
-        names["input_schema"] = "parameters"  # Anthropic's word
+    names["input_schema"] = "parameters"  # Anthropic's word
     function = {names.get(key, key): value for key, value in tool.items() if key != "type"}
     return {"type": "function", "function": function}
 
@@ -378,7 +369,7 @@ def reasoning_of(message: Message) -> str:
     return next((text for text in texts if isinstance(text, str) and text.strip()), "")
 
 
-def read_side(value: Any, role: str, rules: int) -> list[Message]:
+def read_side(value: Any, role: str) -> list[Message]:
     """Return the messages of a question or of an answer; a text is one message of ``role``."""
     if isinstance(value, Mapping) and isinstance(value.get("text"), list):  # several right answers
         value = value["text"]
@@ -390,7 +381,7 @@ def read_side(value: Any, role: str, rules: int) -> list[Message]:
         return [{"role": role, "content": value}]
     if isinstance(value, int | float) and not isinstance(value, bool):
         return [{"role": role, "content": str(value)}]
-    return read(value, rules)
+    return read(value)
 
 
 def parse_literal(text: str) -> Any:
@@ -427,10 +418,10 @@ def _transpose(value: Mapping[str, Any]) -> Any:
     return [dict(zip(value, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
-def _read_entry(entry: Any, number: int, rules: int) -> list[Message]:
+def _read_entry(entry: Any, number: int) -> list[Message]:
     """One message, or those of a turn that names who speaks by its keys or by its order."""
     if isinstance(entry, Sequence) and not isinstance(entry, str | bytes) and len(entry) == 2:
-        return make_exchange(entry[0], entry[1], rules=rules)
+        return make_exchange(entry[0], entry[1])
     if not isinstance(entry, Mapping):
         fault = f"has {type(entry).__name__} as message {number}, not role and content"
         raise CellError(fault, "a message that is no object")
@@ -438,7 +429,7 @@ def _read_entry(entry: Any, number: int, rules: int) -> list[Message]:
     if not (entry[speaker].strip() if speaker else SPEAKERS[0] not in entry):
         raise CellError(f"has an empty role in message {number}", "an empty role")
     if speaker is None:
-        return _read_role_keys(entry, number, rules)
+        return _read_role_keys(entry, number)
     said = next((key for key in SAID if key in entry), None)
     others = {k: v for k, v in entry.items() if k not in (speaker, said) and v not in (None, [])}
     called = _fold_role(entry[speaker])
@@ -450,45 +441,43 @@ def _read_entry(entry: Any, number: int, rules: int) -> list[Message]:
         message["tool_calls"], content = content, None
     if "function_call" in message:
         message["tool_calls"] = [message.pop("function_call")]
-    reads_empty = switches(rules).reads_empty_messages
-    if reads_empty and not content and isinstance(message.get("refusal"), str):  # as OpenAI has it
+    if not content and isinstance(message.get("refusal"), str):  # as OpenAI has it
         content = message.pop("refusal")
     is_silent = content is None and not others
-    if reads_empty and content is None:
+    if content is None:
         is_silent = others.keys() <= {*FIELDS}
-    elif reads_empty and content in ([], [""]):
+    elif content in ([], [""]):
         is_silent = message["role"] in (USER, ASSISTANT) and not others.keys() & _SAID_BESIDE
     if "tool_calls" in message:
-        message["tool_calls"] = _read_calls(message["tool_calls"], rules)
+        message["tool_calls"] = _read_calls(message["tool_calls"])
     elif is_silent:
         fault = f"has nothing that the {message['role']} says in message {number}"
         raise EmptyError(fault, "no text in a message")
     elif said is None and content is None:
         fault = f"has no text in message {number}, only {', '.join(map(str, entry))}"
         raise CellError(fault, "a message without a text")
-    if "tools" in message and switches(rules).converts_chat_forms:
+    if "tools" in message:
         # These tools come from a part, in which they are JSON.
-        message = add_tools([message], message.pop("tools"), rules)[0]
-    return [{"role": message.pop("role"), "content": _read_content(content, rules), **message}]
+        message = add_tools([message], message.pop("tools"))[0]
+    return [{"role": message.pop("role"), "content": _read_content(content), **message}]
 
 
-def _read_role_keys(entry: Mapping[str, Any], number: int, rules: int) -> list[Message]:
+def _read_role_keys(entry: Mapping[str, Any], number: int) -> list[Message]:
     """Return the messages of an entry whose keys are roles, such as ``user`` and ``assistant``."""
     roles = {key: _ROLES.get(_fold_role(key)) for key, said in entry.items() if said is not None}
     if not roles or None in roles.values():
         fault = f"has no role in message {number}, only {', '.join(map(str, entry))}"
         raise CellError(fault, "a message without a role")
     turns = list(roles)
-    if switches(rules).converts_chat_forms:
-        turns.sort(key=lambda key: _ORDER.index(roles[key]))
-    return [{"role": roles[key], "content": _read_content(entry[key], rules)} for key in turns]
+    turns.sort(key=lambda key: _ORDER.index(roles[key]))
+    return [{"role": roles[key], "content": _read_content(entry[key])} for key in turns]
 
 
 def _fold_role(role: str) -> str:
     return unicodedata.normalize("NFKC", role).strip(" :.#*").casefold()
 
 
-def _read_content(content: Any, rules: int) -> str:
+def _read_content(content: Any) -> str:
     """Return the content of a message as one text; a list of parts may only contain texts."""
     if content is None:
         return ""
@@ -501,8 +490,7 @@ def _read_content(content: Any, rules: int) -> str:
         content = [content] if isinstance(content, str) else content
     if not isinstance(content, Sequence) or isinstance(content, bytes):
         raise ValueError(f"has {type(content).__name__} where a text belongs")
-    if switches(rules).converts_message_parts:
-        content = [message_parts.join_text(x) if isinstance(x, Mapping) else x for x in content]
+    content = [message_parts.join_text(x) if isinstance(x, Mapping) else x for x in content]
     texts: list[Any] = [part.get("text") if isinstance(part, Mapping) else part for part in content]
     for part, text in zip(content, texts, strict=True):
         if not isinstance(text, str):
@@ -511,7 +499,7 @@ def _read_content(content: Any, rules: int) -> str:
     return "".join(texts)
 
 
-def _read_calls(calls: Any, rules: int) -> list[Any]:
+def _read_calls(calls: Any) -> list[Any]:
     """Calls of tools with their arguments as an object, which templates write out."""
     calls = parse_literal(calls) if isinstance(calls, str) else calls
     found = []
@@ -524,23 +512,22 @@ def _read_calls(calls: Any, rules: int) -> list[Any]:
         if not isinstance(function.get("name"), str):
             raise ValueError("has the call of a tool without a name")
         key = next((k for k in message_parts.ARGUMENT_KEYS if function.get(k) is not None), None)
-        if switches(rules).converts_tool_forms and key is not None:
+        if key is not None:
             function["arguments"] = function.pop(key)
         if isinstance(function.get("arguments"), str):
-            function["arguments"] = _parse_arguments(function["arguments"], function["name"], rules)
+            function["arguments"] = _parse_arguments(function["arguments"], function["name"])
         outer = {k: v for k, v in call.items() if k == "id" and v is not None}
         found.append({**outer, "type": "function", "function": function})
     return found
 
 
-def _parse_arguments(text: str, name: str, rules: int) -> Any:
+def _parse_arguments(text: str, name: str) -> Any:
     """Decode the arguments of a call, which some files have encoded as JSON more than once."""
     try:
         value = parse_literal(text) if text.strip() else {}
     except ValueError:
         fault = f"has a call of {name} whose arguments are not JSON"
         raise CellError(fault, "arguments that are not JSON") from None
-    decodes_again = switches(rules).converts_tool_forms
-    if decodes_again and isinstance(value, str) and value.lstrip()[:1] in ("", "{", "[", '"'):
-        return _parse_arguments(value, name, rules)
+    if isinstance(value, str) and value.lstrip()[:1] in ("", "{", "[", '"'):
+        return _parse_arguments(value, name)
     return value

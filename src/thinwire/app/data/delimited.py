@@ -13,7 +13,6 @@ from collections.abc import Generator, Iterator, Sequence
 from thinwire.app.data import column_names, encodings, grid, limits
 from thinwire.app.data.broken_rows import BrokenRow
 from thinwire.app.data.files import File
-from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.table import PlainCsv, Row, Table
 
 _SAMPLE = 1 << 18  # characters at the start from which the dialect is detected
@@ -51,7 +50,7 @@ class Form:
     is_valid: bool = False
 
 
-def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Table | None:
+def read(file: File, encoding: str, is_named_so: bool) -> Table | None:
     """Return the table in a text file, or None if it has none.
 
     ``is_named_so`` says that the file is named as a table, which may then have a single column.
@@ -66,9 +65,8 @@ def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Ta
     form = _detect_form(lines, file.ending, is_named_so)
     if form is None:
         return None
-    if switches(rules).trusts_valid_tables:
-        others = _SEPARATORS if is_named_so else ""
-        form = _find_valid_form(lines, form, others, len(sample) == _SAMPLE) or form
+    others = _SEPARATORS if is_named_so else ""
+    form = _find_valid_form(lines, form, others, len(sample) == _SAMPLE) or form
     omitted: dict[str, str] = {}
     usual = {",": "csv", "\t": "tsv"}
     notes = list(form.header.notes)

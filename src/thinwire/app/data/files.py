@@ -29,7 +29,6 @@ from typing import Any, BinaryIO, NamedTuple, cast
 import zstandard
 
 from thinwire.app.data import cards, hub
-from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.splits import Part
 from thinwire.app.data.table import LeftOut
 from thinwire.utils import confinement, disk
@@ -41,9 +40,7 @@ _MOST_COMMAS = 8  # in the name of a file in a list
 _HEAD = 1 << 16  # bytes; a smaller file is read once
 _BUFFER = 1 << 16
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
-_COMPRESSED = (*_PACKED, ".zip", ".tgz")
 _PROBED = 1 << 18  # bytes of a compressed file from which its ratio is estimated
-_UNPACKED = 4  # times the size of a compressed file
 _CACHE = re.compile(r"cache-[0-9a-f]{16}(_\d+_of_\d+)?\.arrow")
 _DAMAGE = (
     EOFError,
@@ -163,7 +160,7 @@ class LeftOver:
 
 
 def find(
-    path: str, left_out: LeftOver, packed: bool = True, rules: int = RULES, validating: bool = False
+    path: str, left_out: LeftOver, packed: bool = True, validating: bool = False
 ) -> Iterator[File]:
     """Yield the files that ``path`` stands for, in the order of their names.
 
@@ -173,18 +170,17 @@ def find(
     Of a data set that has splits, only those are found that ``cards.pick_splits`` takes.
     """
     seen: set[object] = set()
-    entries = parse_path(path, rules)
+    entries = parse_path(path)
     named = {Path(entry.place).expanduser().absolute() for entry in entries}
     for entry in entries:
-        for found in _expand(entry, left_out, rules, validating):
+        for found in _expand(entry, left_out, validating):
             file = found
-            if switches(rules).reads_named_texts and Path(found.name).absolute() in named:
+            if Path(found.name).absolute() in named:
                 # Its folder may come first in the list, and the file is read only once.
                 file = dataclasses.replace(found, named=True, root=found.path)
             for inner in _unpack(file, left_out, 0) if packed or file.named else [file]:
                 name = inner.name
-                if switches(rules).reads_files_once:
-                    name = os.path.abspath(name)  # noqa: PTH100  which also resolves ".."
+                name = os.path.abspath(name)  # noqa: PTH100  which also resolves ".."
                 if (key := (name, entry.spec, file.split)) not in seen:
                     seen.add(key)
                     origin = file.origin + inner.name.removeprefix(file.name)
@@ -199,16 +195,11 @@ def find(
                     )
 
 
-def estimate_size(path: str, rules: int = RULES, validating: bool = False) -> int:
+def estimate_size(path: str, validating: bool = False) -> int:
     """About how many bytes the files that ``path`` stands for have when they are unpacked."""
-    found = (f for e in parse_path(path, rules) for f in _expand(e, LeftOver(), rules, validating))
+    found = (f for e in parse_path(path) for f in _expand(e, LeftOver(), validating))
     paths = [one.path for one in found if one.path is not None]
-    if switches(rules).measures_unpacked_size:
-        return sum(map(_estimate_unpacked, paths))
-    return sum(
-        file.stat().st_size * (_UNPACKED if file.name.lower().endswith(_COMPRESSED) else 1)
-        for file in paths
-    )
+    return sum(map(_estimate_unpacked, paths))
 
 
 def _estimate_unpacked(path: Path) -> int:
@@ -227,11 +218,11 @@ def _estimate_unpacked(path: Path) -> int:
     return path.stat().st_size
 
 
-def parse_path(path: str, rules: int = RULES) -> list[Entry]:
+def parse_path(path: str) -> list[Entry]:
     """Return the entries of a data path; a name that exists is never taken apart at , or #."""
-    if _is_there((whole := _parse_entry(path, rules)).place) and "," not in whole.suffix:
+    if _is_there((whole := _parse_entry(path)).place) and "," not in whole.suffix:
         return [whole]
-    return [_parse_entry(text, rules) for text in split_list(path)]
+    return [_parse_entry(text) for text in split_list(path)]
 
 
 def split_list(path: str) -> list[str]:
@@ -254,9 +245,7 @@ def split_list(path: str) -> list[str]:
     return names
 
 
-def _parse_entry(text: str, rules: int) -> Entry:
-    if not switches(rules).reads_cards:
-        return Entry(text)
+def _parse_entry(text: str) -> Entry:
     place, spec = text, None
     match = re.fullmatch(r"(.+)#([^/]+)", text)
     if match and not (_is_there(text) or text.lower().endswith(hub.ENDINGS) or expand_glob(text)):
@@ -269,20 +258,18 @@ def _parse_entry(text: str, rules: int) -> Entry:
     return Entry(place, None, spec)
 
 
-def get_roots(path: str, rules: int = RULES) -> str:
+def get_roots(path: str) -> str:
     """Return ``path`` as the names of its files begin, for ``places.split_below``."""
-    if not switches(rules).reads_cards:
-        return path
     places = (entry.place.removeprefix("hf://datasets/") for entry in parse_path(path))
     return ",".join(Path(place).expanduser().as_posix() for place in places)
 
 
-def to_absolute(path: str, rules: int = RULES) -> str:
+def to_absolute(path: str) -> str:
     """Return ``path`` with its files and folders named so that any working folder finds them."""
-    found = parse_path(path, rules)
+    found = parse_path(path)
     # In a list, a name with commas is recognized only without a split behind it.
     is_ambiguous = "," in str(Path.cwd()) and any(entry.suffix for entry in found)
-    if len(found) > 1 and (not switches(rules).reads_cards or is_ambiguous):
+    if len(found) > 1 and (is_ambiguous):
         return path
     return ",".join(
         (str(Path(e.place).absolute()) if Path(e.place).exists() else e.place) + e.suffix
@@ -302,11 +289,11 @@ def _is_there(part: str) -> bool:
     return os.path.exists(os.path.expanduser(Path(part)))  # noqa: PTH110, PTH111
 
 
-def _expand(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:
+def _expand(entry: Entry, left_out: LeftOver, validating: bool) -> Iterator[File]:
     """Yield the files on disk that an entry stands for, archives among them."""
     part, path = entry.place, Path(entry.place).expanduser()
     confinement.check(path)
-    if switches(rules).reads_cards and path.is_dir() and (entry.suffix or cards.has_splits(path)):
+    if path.is_dir() and (entry.suffix or cards.has_splits(path)):
         confinement.check_links(path)
         found = cards.find_splits(part, path, entry.config)
         yield from _iter_splits(path.as_posix(), path, found, entry, left_out, validating)
@@ -314,7 +301,7 @@ def _expand(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> I
     if path.exists():
         roots = [path]
     elif hub.is_id(part):
-        fetched = hub.fetch(part, entry.spec, validating, rules)
+        fetched = hub.fetch(part, entry.spec, validating)
         name, folder = fetched.name, fetched.folder
         for file in fetched.unused:
             left_out.add(f"{name}/{file}", "in no split of the data set")

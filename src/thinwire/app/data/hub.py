@@ -11,7 +11,6 @@ from pathlib import Path, PurePosixPath
 from urllib.parse import unquote
 
 from thinwire.app.data import cards, splits
-from thinwire.app.data.rules import RULES, switches
 from thinwire.utils.errors import DataError, iter_causes
 from thinwire.utils.hub_requests import UnreachableError, may_pass
 
@@ -62,9 +61,7 @@ def is_id(path: str) -> bool:
     return bool(match[1]) or not match["id"].lower().endswith(ENDINGS)
 
 
-def fetch(
-    path: str, spec: str | None = None, validating: bool = False, rules: int = RULES
-) -> Fetched:
+def fetch(path: str, spec: str | None = None, validating: bool = False) -> Fetched:
     """Fetch the files of the splits that ``cards.pick_splits`` takes for these arguments.
 
     Raises DataError where they can't be had, or ``path`` names several data sets, as one for each
@@ -83,7 +80,7 @@ def fetch(
     if inside and "@" in inside and not revision and not inside.lower().endswith(ENDINGS):
         inside, _, revision = inside.rpartition("@")
     try:
-        return _fetch_files(_Repository(name, revision), inside, spec, validating, rules)
+        return _fetch_files(_Repository(name, revision), inside, spec, validating)
     except DataError:
         raise
     except errors.GatedRepoError:
@@ -185,11 +182,11 @@ class _Repository:
 
 
 def _fetch_files(
-    repository: _Repository, inside: str | None, spec: str | None, validating: bool, rules: int
+    repository: _Repository, inside: str | None, spec: str | None, validating: bool
 ) -> Fetched:
     name = repository.name
     below = ""
-    card = repository.read_card() if switches(rules).reads_cards else b""
+    card = repository.read_card()
     files = [file for file in repository.files if file.lower().endswith(ENDINGS)]
     config, found, unused = None, None, []
     with tempfile.TemporaryDirectory() as temporary:  # datasets needs only the names of the files
@@ -204,20 +201,19 @@ def _fetch_files(
             files = [f for f in files if f.startswith(below) or _matches(f, inside)]
             if not files:
                 raise DataError(f"the data set {name} has no {inside}")
-            if not switches(rules).reads_cards or not all(file.startswith(below) for file in files):
+            if not all(file.startswith(below) for file in files):
                 return Fetched(name, repository.download(files), files)
         elif not files:
             raise DataError(f"the data set {name} has no files with data")
-        if switches(rules).reads_cards:
-            for file in (file for file in files if not file.endswith(cards.SAVED)):
-                (outline / file).parent.mkdir(parents=True, exist_ok=True)
-                (outline / file).touch()
-            name, files = f"{name}/{below}".rstrip("/"), [f.removeprefix(below) for f in files]
-            found = cards.find_splits(name, outline / below, config)
-            if not cards.has_splits(outline / below):
-                found = _infer_splits(name, found, spec, validating)
-                used = {file for some in (found or {"": files}).values() for file in some}
-                unused = [file for file in files if file not in used]
+        for file in (file for file in files if not file.endswith(cards.SAVED)):
+            (outline / file).parent.mkdir(parents=True, exist_ok=True)
+            (outline / file).touch()
+        name, files = f"{name}/{below}".rstrip("/"), [f.removeprefix(below) for f in files]
+        found = cards.find_splits(name, outline / below, config)
+        if not cards.has_splits(outline / below):
+            found = _infer_splits(name, found, spec, validating)
+            used = {file for some in (found or {"": files}).values() for file in some}
+            unused = [file for file in files if file not in used]
     if found is not None:
         wanted = cards.pick_splits(f"{name}/{config}" if config else name, found, spec, validating)
         files = [file for split in wanted for file in found[split]]

@@ -13,7 +13,6 @@ from thinwire.app.data.broken_rows import BrokenRow, take_intact
 from thinwire.app.data.column_names import fold_name
 from thinwire.app.data.files import File
 from thinwire.app.data.json_values import iter_values
-from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.table import Row, Table
 from thinwire.utils.errors import DataError
 
@@ -44,14 +43,14 @@ def has_broken_start(table: Table) -> bool:
     return any(isinstance(row, BrokenRow) for _, row in itertools.islice(table.rows(), SAMPLE))
 
 
-def read(file: File, encoding: str, rules: int = RULES) -> list[Table]:
+def read(file: File, encoding: str) -> list[Table]:
     """Return the tables in a file; several where it has a list of rows for each split."""
     try:
-        return _read_values(file, encoding, rules, enter=True)
+        return _read_values(file, encoding, enter=True)
     except DataError:
         if not _has_stray_first_line(file, encoding):
             raise
-    return _read_values(file, encoding, rules, enter=False)
+    return _read_values(file, encoding, enter=False)
 
 
 def _has_stray_first_line(file: File, encoding: str) -> bool:
@@ -64,7 +63,7 @@ def _has_stray_first_line(file: File, encoding: str) -> bool:
     return is_closed and not has_rows and second.startswith("{") and second.endswith("}")
 
 
-def _read_values(file: File, encoding: str, rules: int, enter: bool) -> list[Table]:
+def _read_values(file: File, encoding: str, enter: bool) -> list[Table]:
     values = iter_values(file, encoding, enter)
     with_list = next(values)[1]
     start = next(values, None)
@@ -77,7 +76,7 @@ def _read_values(file: File, encoding: str, rules: int, enter: bool) -> list[Tab
             first = following[0]  # The list is a stray one among objects.
     form = "json" if with_list else "jsonl"
     keys = []
-    if isinstance(first[1], dict) and switches(rules).converts_chat_forms:
+    if isinstance(first[1], dict):
         keys = [*map(fold_name, first[1])]
     has_ids = any(map(column_names.is_chat_id, keys))
     if with_list and conversations.is_message(first[1]) and not has_ids:  # one list a conversation
@@ -99,7 +98,7 @@ def _read_values(file: File, encoding: str, rules: int, enter: bool) -> list[Tab
             yield where, value if isinstance(value, dict) else BrokenRow(_NO_OBJECT)
 
     blocks = None
-    if not with_list and encoding.startswith("utf-8") and switches(rules).copies_json_blocks:
+    if not with_list and encoding.startswith("utf-8"):
         blocks = functools.partial(_iter_blocks, file)
     return [dataclasses.replace(_make_table(file.name, form, rows), blocks=blocks)]
 

@@ -28,7 +28,6 @@ from thinwire.app.data import files, formats, leaks, limits, records
 from thinwire.app.data.columns import Wanted
 from thinwire.app.data.records import Records
 from thinwire.app.data.rows import Field
-from thinwire.app.data.rules import switches
 from thinwire.app.data.splits import PARTS
 from thinwire.app.data.stored import StoredRecords
 from thinwire.app.data.table import LeftOut
@@ -63,9 +62,8 @@ class Request:
     @functools.cached_property
     def size(self) -> int:
         """About how many bytes its files have when they are unpacked."""
-        rules = self.wanted.rules
-        others = 0 if self.validation is None else files.estimate_size(self.validation, rules, True)
-        return files.estimate_size(self.path, rules) + others
+        others = 0 if self.validation is None else files.estimate_size(self.validation, True)
+        return files.estimate_size(self.path) + others
 
     def read(self, folder: Path | None = None, **options: Any) -> Records:
         """Its records; in memory, or stored in ``folder``. ``options``: of ``records.load``."""
@@ -80,8 +78,6 @@ def load(request: Request, shared: Path | None = None) -> Records:
     """
     if found := store_if_large(request, shared):
         return found
-    if not switches(request.wanted.rules).limits_memory:
-        return request.read()
     with contextlib.suppress(records.TooLargeError):
         return request.read(most=LARGE if request.wanted.plain else min(LARGE, TOKENIZED))
     return _load_or_store(request, shared)
@@ -93,7 +89,7 @@ def store_if_large(request: Request, shared: Path | None = None) -> Records | No
     Other processes find the result in the folder ``shared``. Raises DataError.
     """
     is_there = shared is not None and _name_folder(request, shared).exists()
-    if request.wanted.exact or not (is_there or request.size > LARGE):
+    if not (is_there or request.size > LARGE):
         return None
     return _load_or_store(request, shared)
 
@@ -120,7 +116,7 @@ def _load_or_store(request: Request, shared: Path | None) -> Records:
 
 def _store(request: Request, folder: Path) -> None:
     """Read the request in a subprocess, so that this process stays small and single-threaded."""
-    if switches(request.wanted.rules).measures_unpacked_size and request.size > limits.MOST_STORED:
+    if request.size > limits.MOST_STORED:
         raise DataError(
             f"{request.path} unpacks to about {request.size / 1e9:,.0f} GB, more than the limit of "
             f"{limits.MOST_STORED / 1e9:,.0f} GB; take a part of it"

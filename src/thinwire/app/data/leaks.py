@@ -14,7 +14,6 @@ import xxhash
 
 from thinwire.app.data.conversations import ASSISTANT, TEMPLATE_ARGUMENTS, USER, Message
 from thinwire.app.data.record import Record, RecordList
-from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.splits import find_split
 from thinwire.app.data.stored import StoredRecords, hash_records
 from thinwire.app.data.table import LeftOut
@@ -194,7 +193,6 @@ def hash_turns(record: Record) -> list[int]:
 def remove_held_out(
     train: RecordList | StoredRecords,
     held: Sequence[RecordList | StoredRecords],
-    rules: int = RULES,
 ) -> list[LeftOut] | None:
     """Take the families of ``held`` out of ``train``; if that would leave none, return None.
 
@@ -205,7 +203,7 @@ def remove_held_out(
         return []
     keys = hash_records(train)
     leaks = np.isin(keys, np.concatenate([hash_records(part) for part in held]))
-    if switches(rules).finds_leaked_chats and not train.are_texts:
+    if not train.are_texts:
         leaks |= _find_relatives(train, held)
     if not leaks.any():
         return []

@@ -11,7 +11,6 @@ from typing import Any
 from thinwire.app.data import column_names, conversations, image_values
 from thinwire.app.data.image_values import TAG
 from thinwire.app.data.images import chat_files
-from thinwire.app.data.rules import switches
 
 _MEDIUM = re.compile(r"\.[a-z]\w{1,3}\b|://|^data:|bytes", re.IGNORECASE)  # a file, or its content
 _SOUND_OR_VIDEO = re.compile(r"\.(wav|mp[34]|flac|ogg|m4a|mov|avi|mkv|webm)\b", re.IGNORECASE)
@@ -96,20 +95,19 @@ def choose_columns(cells: Mapping[str, list[str]], stems: Mapping[str, str]) -> 
     return [first, *(name for name in others if stems[name] == stems[first])]
 
 
-def has_media(name: str, cells: Sequence[Any], rules: int) -> bool:
+def has_media(name: str, cells: Sequence[Any]) -> bool:
     """Return whether a column's plain name is one for images, sound or video, and it has some."""
-    reads_images = switches(rules).reads_images
     if name in column_names.MEDIA:
         # A table fills the cell of a chat without an image with nulls.
-        empty = ([None], {"bytes": None, "path": None}) if reads_images else ()
+        empty = ([None], {"bytes": None, "path": None})
         return any(_is_file(cell) for cell in cells if cell not in empty)
-    is_named = reads_images and column_names.SOUND_AND_VIDEO_WORDS.search(name)
+    is_named = column_names.SOUND_AND_VIDEO_WORDS.search(name)
     return bool(is_named and _SOUND_OR_VIDEO.search(str(cells)))
 
 
-def is_medium(name: str, cell: Any, rules: int) -> bool:
+def is_medium(name: str, cell: Any) -> bool:
     """Return whether a cell has an image, sound or video; ``name`` is its column's plain name."""
-    return has_media(name, [cell], rules) or any(map(image_values.is_image, read_cell(cell)))
+    return has_media(name, [cell]) or any(map(image_values.is_image, read_cell(cell)))
 
 
 def _is_file(value: Any) -> bool:

@@ -8,7 +8,6 @@ from typing import Any
 
 from thinwire.app.data import image_values
 from thinwire.app.data.broken_rows import CellError
-from thinwire.app.data.rules import RULES, switches
 from thinwire.utils.console.words import counted
 
 REASONING = ("reasoning_content", "reasoning", "thinking")
@@ -49,22 +48,19 @@ def parse_flag(value: Any) -> bool | None:
     return _TRUTHS.get(str(value).strip().lower()) if isinstance(value, str | int | float) else None
 
 
-def rewrite(
-    entry: Mapping[str, Any], speaker: str, said: str | None, rules: int = RULES
-) -> list[dict[str, Any]]:
+def rewrite(entry: Mapping[str, Any], speaker: str, said: str | None) -> list[dict[str, Any]]:
     """Return a message with its mask as ``weight``, and its typed parts as fields or as messages.
 
     Args:
         entry: The message.
         speaker: The key of its role.
         said: The key of its content, if it has any.
-        rules: The version of ``data.rules``.
 
     Raises:
         ValueError: The message has sound or video, or a part in an unknown form.
     """
     message = {key: value for key, value in entry.items() if value is not None or key == said}
-    if switches(rules).reads_images and said is not None:
+    if said is not None:
         _convert_images(message, said)
     if media := next((key for key in _MEDIA if message.get(key)), None):
         raise ValueError(f"has a message with '{media}', which can't be trained on")
@@ -76,11 +72,11 @@ def rewrite(
     is_json = isinstance(parts, Mapping) and not parts.keys() & {"parts", "content", "type"}
     if isinstance(parts, int | float) or (is_json and [*(parts or ())] != ["text"]):
         message[str(said)] = json.dumps(parts, ensure_ascii=False, default=str)
-    elif switches(rules).converts_message_parts and isinstance(parts, Mapping):
+    elif isinstance(parts, Mapping):
         parts = [parts] if "type" in parts else parts.get("parts", parts)
     if said is None or not isinstance(parts, list):
         return [message]
-    return _unpack_parts(message | {said: []}, parts, speaker, said, rules)
+    return _unpack_parts(message | {said: []}, parts, speaker, said)
 
 
 def _convert_images(message: dict[str, Any], said: str) -> None:
@@ -109,11 +105,11 @@ def _convert_images(message: dict[str, Any], said: str) -> None:
 
 
 def _unpack_parts(
-    message: dict[str, Any], parts: list[Any], speaker: str, said: str, rules: int
+    message: dict[str, Any], parts: list[Any], speaker: str, said: str
 ) -> list[dict[str, Any]]:
     """Add its parts to a message; the results of tools become messages that precede it."""
     results = []
-    for part in map(_normalize_part, parts) if switches(rules).converts_message_parts else parts:
+    for part in map(_normalize_part, parts):
         kind = part.get("type") if isinstance(part, Mapping) else None
         if isinstance(part, Mapping):
             kind = "thinking" if part.get("thought") is True else kind
@@ -122,8 +118,7 @@ def _unpack_parts(
             message |= {} if kind == "tool_result" else unread
         if kind == "tool_result":
             call = {"tool_call_id": part.get("tool_use_id"), **unread}
-            if switches(rules).converts_message_parts:
-                call["name"] = part.get("name")
+            call["name"] = part.get("name")
             results.append({speaker: "tool", "content": _get_value(part, "content") or "", **call})
         elif kind in ("tool_use", "tool_call"):
             function = {"name": part.get("name"), "arguments": _get_value(part, "input") or {}}
@@ -138,7 +133,7 @@ def _unpack_parts(
             is_text = kind in ("text", "input_text", "output_text")
             message[said].append(_get_value(part) or "" if is_text else part)
     says_more = message[said] or message.keys() & {"tool_calls", *REASONING}
-    if switches(rules).converts_message_parts and results and not says_more:
+    if results and not says_more:
         fields = {key: value for key, value in message.items() if key not in (speaker, said)}
         return [fields | result for result in results]
     is_empty = not message[said] and message.keys() == {speaker, said}

@@ -8,7 +8,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 
-from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.splits import Part, assign_splits, find_split
 
 _UNLABELLED = re.compile(r"unsup(ervised)?|unlabell?ed", re.IGNORECASE)
@@ -40,10 +39,8 @@ def split_below(name: str, path: str) -> tuple[str, ...]:
     return (PurePosixPath(name).name,)
 
 
-def _mark_splits(places: Sequence[tuple[str, ...]], rules: int) -> list[list[Part | None]]:
+def _mark_splits(places: Sequence[tuple[str, ...]]) -> list[list[Part | None]]:
     """Return the split that each folder and file of each place names."""
-    if not switches(rules).splits_by_siblings:
-        return [[*map(find_split, place)] for place in places]
     siblings = defaultdict[tuple[str, ...], set[str]](set)
     for place in places:
         for depth, name in enumerate(place):
@@ -52,18 +49,18 @@ def _mark_splits(places: Sequence[tuple[str, ...]], rules: int) -> list[list[Par
     return [[parts[place[:depth]][name] for depth, name in enumerate(place)] for place in places]
 
 
-def assign_tables(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
+def assign_tables(places: Sequence[tuple[str, ...]]) -> list[Part | None]:
     """Return the split that each table's name gives, or else the nearest folder that names one."""
-    return [next(filter(None, reversed(marks)), None) for marks in _mark_splits(places, rules)]
+    return [next(filter(None, reversed(marks)), None) for marks in _mark_splits(places)]
 
 
-def assign_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
+def assign_texts(places: Sequence[tuple[str, ...]]) -> list[Part | None]:
     """Return the split of each text.
 
     Folders decide if one of them is the training split. File names decide if each names a split, or
     if all are ``.txt`` files in one folder. Otherwise such words in names are a coincidence.
     """
-    marks = _mark_splits(places, rules)
+    marks = _mark_splits(places)
     folders = [next(filter(None, some[:-1]), None) for some in marks]
     if "train" in folders:
         return folders
@@ -71,7 +68,7 @@ def assign_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[
     if "train" in names and None not in names:
         return names
     are_flat = all(len(place) == 1 and ".txt" in place[0].lower() for place in places)
-    if not switches(rules).splits_by_siblings or not are_flat or not {None, "train"} & {*names}:
+    if not are_flat or not {None, "train"} & {*names}:
         return [None] * len(places)
     return [
         None if "train" not in names and _TOPIC.fullmatch(place[0]) else part
@@ -79,16 +76,12 @@ def assign_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[
     ]
 
 
-def find_text_classes(
-    places: Sequence[tuple[str, ...]], exact: bool = False, rules: int = RULES
-) -> list[str | None]:
+def find_text_classes(places: Sequence[tuple[str, ...]]) -> list[str | None]:
     """Return the class of each text: its first folder that is neither common to all nor a split.
 
     With ``exact``, it is the first folder, whatever its name.
     """
-    if exact:
-        return [place[0] if len(place) > 1 else None for place in places]
-    parts = assign_texts(places, rules)
+    parts = assign_texts(places)
     has_parts = any(part is not None for part in parts)
     folders = [
         [name for name in place[:-1] if not (has_parts and find_split(name))] for place in places

@@ -12,7 +12,6 @@ import numpy as np
 
 from thinwire.app.data import labels
 from thinwire.app.data.rows import Account, RowReader
-from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import Writer
 from thinwire.app.data.table import PlainCsv
 from thinwire.app.data.unusable import MAX_PLACES
@@ -31,8 +30,7 @@ def copy(reader: RowReader, writer: Writer) -> bool:
     found, table, name = reader.columns, reader.table.plain, reader.table.path
     if table is None or found.kind != "text" or found.part is not None:
         return False
-    is_strict = switches(reader.wanted.rules).trusts_valid_tables
-    if is_strict and not _has_plain_quotes(table):
+    if not _has_plain_quotes(table):
         return False
     text, label = found.text[0], found.label
     try:
@@ -54,7 +52,7 @@ def copy(reader: RowReader, writer: Writer) -> bool:
             csv.ConvertOptions(column_types=dict.fromkeys(table.columns, pyarrow.string())),
         ) as batches:
             for batch in batches:
-                if is_strict and compute.index(batch[text], text).as_py() >= 0:
+                if compute.index(batch[text], text).as_py() >= 0:
                     raise pyarrow.ArrowInvalid("the header may come again")
                 numbers = np.arange(first, first + len(batch))
                 first += len(batch)

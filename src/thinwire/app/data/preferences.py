@@ -37,13 +37,13 @@ def unpack_answers(cell: Any) -> list[Any]:
     return cell
 
 
-def lacks_prompt(chat: Sequence[Message], prompt: Any, rules: int) -> bool:
+def lacks_prompt(chat: Sequence[Message], prompt: Any) -> bool:
     """Return whether ``prompt`` is a conversation that the whole ``chat`` does not repeat."""
     if any(COMPLETION in message for message in chat):  # The answer was appended to the prompt.
         return False
-    if not conversations.is_conversation(prompt, rules):
+    if not conversations.is_conversation(prompt):
         return False
-    last = conversations.read(prompt, rules)[-1]
+    last = conversations.read(prompt)[-1]
     return all(message["content"] != last["content"] for message in chat)
 
 

@@ -39,7 +39,6 @@ from thinwire.app.data.columns import Columns, NoColumnError, Rows, Wanted
 from thinwire.app.data.images import path_ends
 from thinwire.app.data.record import ImageFile, Record, RecordList
 from thinwire.app.data.rows import Field, RowReader, Sample, is_filled
-from thinwire.app.data.rules import switches
 from thinwire.app.data.splits import PARTS, Part, find_plain_split, find_split
 from thinwire.app.data.stored import StoredRecords, Writer
 from thinwire.app.data.table import (
@@ -159,27 +158,20 @@ def load(
         folder: The folder in which the records are stored. By default, they stay in memory.
         most: The number of characters in memory above which TooLargeError is raised.
     """
-    contents = tables.read(path, form, wanted.tagged, wanted.rules)
+    contents = tables.read(path, form, wanted.tagged)
     try:
-        others = validation and tables.read(validation, form, wanted.tagged, wanted.rules, True)
+        others = validation and tables.read(validation, form, wanted.tagged, True)
     except DataError as error:  # callers tell by the path in it which setting is at fault
         raise (
             error if str(validation) in str(error) else DataError(f"{validation}: {error}")
         ) from None
     until = math.inf if seconds is None else time.monotonic() + seconds
-    limit = most if switches(wanted.rules).limits_memory else math.inf
+    limit = most
     reader = _Reader(wanted, until, folder, limit)
     reader.read(path, contents)
     if validation and others:
         reader.read(validation, reader.select_held_out(validation, others), "validation")
     return reader.records(path, known)
-
-
-def build_records(contents: Contents, path: str, wanted: Wanted) -> Records:
-    """Return the records of ``contents`` that were already found under ``path``."""
-    reader = _Reader(wanted)
-    reader.read(path, contents)
-    return reader.records(path, ())
 
 
 class _Reader:
@@ -193,10 +185,8 @@ class _Reader:
         most: float = math.inf,
     ) -> None:
         self._wanted, self._until, self._most, self._size = wanted, until, most, 0
-        self._switches = switches(wanted.rules)
-        packs = self._switches.stores_plain_messages
         self._parts: dict[Part, RecordList | Writer] = {
-            name: RecordList() if folder is None else Writer(folder / name, packs) for name in PARTS
+            name: RecordList() if folder is None else Writer(folder / name) for name in PARTS
         }
         self._lacking = Counter[tuple[str, str]]()  # records of a path that lack something
         self._lacking_places: dict[tuple[str, str], list[str]] = {}
@@ -223,8 +213,6 @@ class _Reader:
 
         Raises DataError if some of its rows are trained on, unless it is a plain path.
         """
-        if not self._switches.validates_on_one_split:
-            return contents
         every: Sequence[Table | Document] = contents.tables or contents.documents
         parts = self._find_splits(path, contents)
         if len(files.parse_path(path)) == 1 and {*parts} > {"train"}:
@@ -251,14 +239,12 @@ class _Reader:
     def _find_splits(self, path: str, contents: Contents) -> list[Part]:
         """Return the split of each table, or of each text if there are no tables. A file that was
         named itself is trained on, whatever its name."""
-        rules, root = self._wanted.rules, files.get_roots(path, self._wanted.rules)
+        root = files.get_roots(path)
         every: Sequence[Table | Document] = contents.tables or contents.documents
         below = [places.split_below(one.path, root) for one in every]
-        named = (places.assign_tables if contents.tables else places.assign_texts)(below, rules)
+        named = (places.assign_tables if contents.tables else places.assign_texts)(below)
         if len(every) == 1 and every[0].path == places.use_slashes(root):
             named = [None]
-        if not contents.tables and self._wanted.exact:
-            named = [None] * len(every)
         for place, table in enumerate(contents.tables):
             if table.part is not None:
                 named[place] = find_split(table.part)
@@ -304,7 +290,7 @@ class _Reader:
         """Return the tables or the texts that are to be read, with one record in each row."""
         wanted = self._wanted
         may_be_messages = not (wanted.labelled or wanted.text or wanted.tagged)
-        if self._switches.converts_chat_forms and may_be_messages:
+        if may_be_messages:
             contents = row_chats.gather_chats(contents)
         contents = self._choose_contents(contents)
         if wanted.pairs:
@@ -342,7 +328,7 @@ class _Reader:
                         without_text = [pair for pair in without_text if pair[0] is not table]
         has_records = self._recognised or has_texts
         for table, fault in without_text:
-            if not has_records or self._wanted.exact:
+            if not has_records:
                 raise fault
             self._left_out.append(LeftOut(table.path, fault.reason))
         if without_text and into is None:
@@ -360,7 +346,7 @@ class _Reader:
         if texts:
             what = texts[0].path + (" and others" if len(texts) > 1 else "")
             why = "a text beside tables"
-            if self._switches.reads_named_texts and self._wanted.takes_documents:
+            if self._wanted.takes_documents:
                 why += "; to use it, name the file too"
             self._left_out.append(LeftOut(what, why, len(texts)))
 
@@ -449,8 +435,7 @@ class _Reader:
     def _read_rows(self, reader: RowReader, sample: Sample, part: Part, into: Part | None) -> None:
         table, split, writer, copied = reader.table, reader.columns.part, self._parts[part], 0
         if isinstance(writer, Writer):
-            may_change = self._switches.revises_columns
-            is_known = not may_change or all(map(sample.has_values, table.columns))
+            is_known = all(map(sample.has_values, table.columns))
             if is_known and plain_csv.copy(reader, writer):
                 return
             if (count := plain_json.copy(reader, sample, writer)) is None:
@@ -462,7 +447,7 @@ class _Reader:
             sample.add(row)
             account.rows += 1
             own = find_split(str(row.get(split))) if split and not into else part
-            is_skipped = own is None and self._switches.skips_unknown_splits
+            is_skipped = own is None
             if is_skipped and split and is_filled(row.get(split)):
                 account.leave_out(f"the split '{row[split]}'", [place])
                 continue
@@ -515,7 +500,7 @@ class _Reader:
     def _add_account(self, reader: RowReader, sample: Sample) -> None:
         table, account = reader.table, reader.account
         self._columns |= dict.fromkeys(sample.columns)
-        if not self._wanted.exact and reader.columns not in self._described:
+        if reader.columns not in self._described:
             self._described.append(reader.columns)
             note = f"{table.path}: {reader.columns.described}"
             self._notes[Detail(note) if reader.columns.is_usual else note] = None
@@ -545,15 +530,11 @@ class _Reader:
         """Return the columns that a sample shows; with ``skips_odd``, that its usual cells show."""
         names = sample.columns
         rows: Rows = sample.rows
-        if not self._switches.revises_columns:
-            names = table.columns
-            rows = rows[:_HEAD]
         if skips_odd:
-            rows = odd_cells.blank_odd_cells(rows, self._wanted.rules)
+            rows = odd_cells.blank_odd_cells(rows)
         return odd_cells.detect_beside_media(
             lambda some: self._find_columns(table, names, some, place, part),
             rows,
-            self._wanted.rules,
         )
 
     def _find_columns(
@@ -561,8 +542,6 @@ class _Reader:
     ) -> Columns:
         """Return the columns of a table; tables with the same ones are read alike."""
         earlier = self._recognised.get(names)
-        if earlier and not self._switches.revises_columns:
-            return earlier
         where, wanted = table.path, self._wanted
         if table.format.startswith("json"):
             where += f" {place}"
@@ -574,7 +553,7 @@ class _Reader:
             wanted = dataclasses.replace(wanted, text=pairs.find_usual(names))
         if part != "train" and wanted.labelled is not False and self._recognised:
             label = next(iter(self._recognised.values())).label
-            if label not in names and not wanted.exact:
+            if label not in names:
                 # it may be for others to judge a model by
                 wanted = dataclasses.replace(wanted, label=None, labelled=None, by_name=True)
         return column_detection.detect_columns(names, rows, wanted, where)
@@ -586,7 +565,7 @@ class _Reader:
         unnamed = [table for table in contents.tables if not table.is_named]
         needs_tables = wanted.text or not wanted.takes_documents
         has_both = unnamed and texts
-        if not self._switches.weighs_texts_against_tables or needs_tables or not has_both:
+        if needs_tables or not has_both:
             return contents
         rest = sum(len(next(text.parts(), "")) for text in texts)
         for table in unnamed:
@@ -613,7 +592,7 @@ class _Reader:
 
     def _read_texts(self, path: str, documents: Sequence[Document], parts: Sequence[Part]) -> None:
         """Texts that are files of their own, whose folders may be classes."""
-        exact, labelled = self._wanted.exact, self._wanted.labelled
+        labelled = self._wanted.labelled
         if self._wanted.preferences and documents:
             raise columns.NoPairsError(
                 f"{documents[0].path} is a plain text; --dpo needs a table with the columns "
@@ -624,13 +603,13 @@ class _Reader:
                 f"{documents[0].path} is a plain text, whose words have no tags; give a CoNLL "
                 "file, or a table with 'tokens' and 'ner_tags'"
             )
-        rules, root = self._wanted.rules, files.get_roots(path, self._wanted.rules)
+        root = files.get_roots(path)
         below = [places.split_below(document.path, root) for document in documents]
-        classes = places.find_text_classes(below, exact, rules)
+        classes = places.find_text_classes(below)
         if all(document.split for document in documents):  # whatever their splits' folders are
             classes = places.find_text_classes([("train", *place[-2:]) for place in below])
         # A loose text lies beside the folders.
-        is_loose = self._switches.heeds_loose_texts and any(len(place) == 1 for place in below)
+        is_loose = any(len(place) == 1 for place in below)
         if labelled is False or (not labelled and (is_loose or len({*classes} - {None}) < 2)):
             classes = [None] * len(below)
         elif not any(classes):
@@ -658,18 +637,16 @@ class _Reader:
         if not self._parts["train"]:
             raise DataError(self._explain_empty(path))
         parts = {name: part.close() for name, part in self._parts.items() if part}
-        if not self._wanted.exact:
-            _name_classes(parts.values(), known)
-            for name in _find_unlabelled(parts):
-                unlabelled = len(parts.pop(name))
-                self._left_out.append(LeftOut(f"the {name} split", "no labels", unlabelled))
-        if self._switches.removes_leaks:
-            held = [part for name, part in parts.items() if name != "train"]
-            if (leaked := leaks.remove_held_out(parts["train"], held, self._wanted.rules)) is None:
-                self._notes[f"{path}: all that is trained on is also validated or tested on"] = None
-            self._left_out += leaked or []
+        _name_classes(parts.values(), known)
+        for name in _find_unlabelled(parts):
+            unlabelled = len(parts.pop(name))
+            self._left_out.append(LeftOut(f"the {name} split", "no labels", unlabelled))
+        held = [part for name, part in parts.items() if name != "train"]
+        if (leaked := leaks.remove_held_out(parts["train"], held)) is None:
+            self._notes[f"{path}: all that is trained on is also validated or tested on"] = None
+        self._left_out += leaked or []
         needs_classes = self._wanted.labelled and not self._wanted.has_classes
-        if self._switches.checks_columns and needs_classes:  # pyarrow's rows too
+        if needs_classes:  # pyarrow's rows too
             labels.check_classes([*parts["train"].count_labels()] * 2, f"{path}: the label")
         for (where, why), count in self._lacking.items():
             first_places = self._lacking_places.get((where, why), [])[:MAX_PLACES]
@@ -703,7 +680,7 @@ class _Reader:
         if not self._wanted.labelled:
             notes += record_notes.list_odd_contents(found.train)
         notes += self._notes
-        if not (self._wanted.exact or self._wanted.tagged):
+        if not (self._wanted.tagged):
             notes += labels.list_warnings(found.classes)
         return dataclasses.replace(found, notes=tuple(notes))
 

@@ -30,7 +30,6 @@ from thinwire.app.data.grid import has_value
 from thinwire.app.data.message_parts import parse_flag
 from thinwire.app.data.record import ImageFile, Record
 from thinwire.app.data.row_picks import RowPicks
-from thinwire.app.data.rules import switches
 from thinwire.app.data.table import Row, Table
 from thinwire.app.data.unusable import MAX_PLACES, Faults
 from thinwire.utils.errors import DataError
@@ -178,7 +177,7 @@ class RowReader:
         try:
             record = self._record(place, row, found, unused)
         except conversations.EmptyError as error:
-            reason = error.reason if switches(self.wanted.rules).names_empty_cells else "no text"
+            reason = error.reason
             self.account.leave_out(reason, [place])
             return None
         self._add_images(record, row, found, unused)
@@ -206,14 +205,14 @@ class RowReader:
         for name, reason in self.columns.refused:
             cell = row.get(name)
             plain_name = fold_name(name)
-            if is_filled(cell) and media_columns.is_medium(plain_name, cell, self.wanted.rules):
+            if is_filled(cell) and media_columns.is_medium(plain_name, cell):
                 raise UnusableRowError(self.table.path, place, reason)
 
     def _add_images(
         self, record: Record, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
     ) -> None:
         """Give a chat the images of its parts and of its row."""
-        if isinstance(record.content, str) or not switches(self.wanted.rules).reads_images:
+        if isinstance(record.content, str):
             return
         chat = [*record.content, *(record.rejected or ())]
         reads_tags = self.wanted.images or self.wanted.preferences
@@ -257,8 +256,7 @@ class RowReader:
         """Return the table's columns, or those of a row that has another of the usual shapes."""
         found, wanted = self.columns, self.wanted
         needed = found.text[0], str(found.answer) if found.kind == "exchange" else found.text[0]
-        may_mix = switches(wanted.rules).mixes_row_shapes
-        if not may_mix or found.kind == "tags" or all(is_filled(row.get(n)) for n in needed):
+        if found.kind == "tags" or all(is_filled(row.get(n)) for n in needed):
             return found
         names = tuple(name for name, value in row.items() if is_filled(value))
         if names not in self._shapes and not (wanted.text or wanted.labelled):
@@ -289,7 +287,7 @@ class RowReader:
         content, is_exchange = self._read_content(place, row, found, unused)
         label = None
         if found.label is not None:
-            names = None if self.wanted.exact else self.table.classes.get(found.label)
+            names = self.table.classes.get(found.label)
             try:
                 label = labels.to_text(row.get(found.label), names)
             except ValueError as error:
@@ -309,15 +307,14 @@ class RowReader:
         other_row = row
         if found.answer == name:
             row, other_row = ({**row, name: x} for x in preferences.unpack_answers(row.get(name)))
-        reads_forms = switches(self.wanted.rules).reads_pair_forms
         chosen, is_exchange = self._read_content(place, row, found, unused)
         is_whole = isinstance(chosen, list) and not any(COMPLETION in m for m in chosen)
-        if reads_forms and is_whole and fold_name(name) == column_names.REJECTED_RESPONSE:
+        if is_whole and fold_name(name) == column_names.REJECTED_RESPONSE:
             rejected = self._replace_answer(place, chosen, name, row.get(name), unused)
         else:
             rejected, _ = self._read_content(place, other_row, other_columns, unused)
         asked = row.get(found.text[0])
-        if is_exchange and preferences.lacks_prompt(chosen, asked, self.wanted.rules):
+        if is_exchange and preferences.lacks_prompt(chosen, asked):
             unused[found.text[0]] = "the answer is a whole conversation"
         record = Record(chosen, None, self.table.path, place, is_exchange, rejected=rejected)
         texts = preferences.get_texts(record)
@@ -325,7 +322,7 @@ class RowReader:
         why = texts and self._explain_plain(found, texts, bool(frame))
         if texts and why:
             unused |= dict.fromkeys(frame, why)
-            record = preferences.join_texts(record, texts[0], texts[1:], reads_forms)
+            record = preferences.join_texts(record, texts[0], texts[1:], True)
         else:
             record = preferences.mark_prompt(record)
         if texts or isinstance(chosen, str):
@@ -339,8 +336,6 @@ class RowReader:
         wanted = self.wanted
         # Only TRL's column 'prompt' is known to hold more than questions.
         is_of_trl = fold_name(found.text[0]) == "prompt" and not wanted.text
-        if not switches(wanted.rules).reads_pair_forms:
-            return "the run has earlier data rules" if is_of_trl and not found.frame else None
         if wanted.joins_pairs:
             return preferences.FORCED
         if wanted.text and "," not in wanted.text:
@@ -360,7 +355,7 @@ class RowReader:
         try:
             answer = conversations.parse_messages(answer, is_answer=True)
             answer = self._read_answer(name, answer, unused, is_rejected=True)
-            said = conversations.read_side(answer, ASSISTANT, self.wanted.rules)
+            said = conversations.read_side(answer, ASSISTANT)
             _check_characters(said)
         except conversations.EmptyError:
             raise
@@ -373,13 +368,13 @@ class RowReader:
         self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
     ) -> tuple[Any, bool]:
         """Return the text or the conversation of a row, and whether that is an exchange."""
-        wanted, rules = self.wanted, self.wanted.rules
+        wanted = self.wanted
         shows_image = found.kind == "exchange" and any(is_filled(row.get(n)) for n in found.images)
         row = self._decode_cells(place, row, found)
         name, value = found.text[0], row.get(found.text[0])
         if found.kind == "exchange":
-            value = _build_prompt([row.get(column) for column in found.text], rules)
-        if _is_empty(value) and not ((wanted.exact or shows_image) and isinstance(value, str)):
+            value = _build_prompt([row.get(column) for column in found.text])
+        if _is_empty(value) and not ((shows_image) and isinstance(value, str)):
             raise conversations.EmptyError("", "no text")
         is_exchange = found.kind == "exchange"
         # A loss on all answers must not take those in a prompt for something to learn.
@@ -394,7 +389,7 @@ class RowReader:
                         f"is {kind}, neither a text nor messages with role and content"
                     )
             elif not is_exchange:
-                content = conversations.read(value, rules)
+                content = conversations.read(value)
                 is_exchange = found.answer is not None and content[-1]["role"] != ASSISTANT
                 if found.answer and not is_exchange and is_filled(row.get(found.answer)):
                     unused[found.answer] = "the conversation ends with an answer already"
@@ -402,7 +397,7 @@ class RowReader:
                 name = str(found.answer)
                 answer = self._read_answer(name, row.get(name), unused, name == found.rejected)
                 is_marked = wanted.completions or masks_prompt
-                content = conversations.make_exchange(value, answer, is_marked, rules)
+                content = conversations.make_exchange(value, answer, is_marked)
                 if not isinstance(answer, str) and found.kind == "exchange":
                     unused |= _find_unused(content, {n: row.get(n) for n in found.text})
             for name in found.frame:
@@ -415,7 +410,7 @@ class RowReader:
         except ValueError as error:
             raise self._make_error(place, name, error) from None
         self._check_nesting(place, content)
-        return value if wanted.exact else content, is_exchange
+        return content, is_exchange
 
     def _check_nesting(self, place: str, content: Any) -> None:
         """Raise UnusableRowError if a chat's calls, tools or other fields are nested too deep."""
@@ -434,25 +429,23 @@ class RowReader:
         """Return a row with the question and the answer decoded, if they are messages as text."""
         if not (found.answer or self.wanted.preferences):
             return row
-        rules = self.wanted.rules
         decoded = dict(row)
         for name in filter(None, (found.text[0], found.answer)):
             value = row.get(name)
             if found.answer:
-                if switches(rules).reads_structured_cells and self.table.format not in _TYPED:
+                if self.table.format not in _TYPED:
                     value = conversations.parse_cell(value)
-                value = conversations.decode_messages(value, rules)
-            if switches(rules).reads_pair_forms:
-                value = conversations.parse_messages(value, is_answer=name == found.answer)
-                if found.kind == "exchange" and (role := conversations.find_unknown_role(value)):
-                    fault = f"has the role {role!r}; write user or assistant"
-                    raise self._make_error(place, name, CellError(fault, "an unknown role"))
+                value = conversations.decode_messages(value)
+            value = conversations.parse_messages(value, is_answer=name == found.answer)
+            if found.kind == "exchange" and (role := conversations.find_unknown_role(value)):
+                fault = f"has the role {role!r}; write user or assistant"
+                raise self._make_error(place, name, CellError(fault, "an unknown role"))
             decoded[name] = value
         # A column of the question may have its image, which is no part of its text.
         decoded |= dict.fromkeys({*found.text} & {*found.images}, "")
         question = decoded[found.text[0]]
         has_image = isinstance(question, list) and any(map(image_values.is_image_part, question))
-        if has_image and found.answer and switches(rules).reads_images:
+        if has_image and found.answer:
             decoded[found.text[0]] = image_chats.wrap_parts(question, USER)
             decoded[found.answer] = image_chats.wrap_parts(decoded[found.answer], ASSISTANT)
         return decoded
@@ -461,20 +454,19 @@ class RowReader:
         self, chat: list[Message], found: Columns, name: str, value: Any, unused: dict[str, str]
     ) -> list[Message]:
         """Return a chat with the ``value`` of one of the columns in ``found.frame``."""
-        rules = self.wanted.rules
         if not value:
             return chat
-        if switches(rules).reads_structured_cells and (not is_filled(value) or value == "[]"):
+        if not is_filled(value) or value == "[]":
             return chat
         if name == found.history:
-            return [*conversations.read(value, rules), *chat]
+            return [*conversations.read(value), *chat]
         if name == found.tools:
-            return conversations.add_tools(chat, value, rules)
+            return conversations.add_tools(chat, value)
         if name == found.template_arguments:
             return conversations.add_template_arguments(chat, value)
         if chat[0]["role"] == SYSTEM and chat[0]["content"] != value:
             unused[name] = "the conversation has a system message already"
-        return conversations.add_system(chat, value, rules)
+        return conversations.add_system(chat, value)
 
     def _read_answer(
         self, name: str, answer: Any, unused: dict[str, str], is_rejected: bool
@@ -482,9 +474,9 @@ class RowReader:
         """Return an answer as a text or as messages; of several, the first."""
         if _is_empty(answer):
             raise conversations.EmptyError("", "no answer")
-        if not switches(self.wanted.rules).reads_structured_cells or isinstance(answer, str):
+        if isinstance(answer, str):
             return answer
-        is_ranked = self.wanted.preferences and switches(self.wanted.rules).reads_pair_forms
+        is_ranked = self.wanted.preferences
         is_list = isinstance(answer, list) and all(isinstance(x, str | list) for x in answer)
         if is_ranked and is_list:
             if len(answer) > 1 and not is_rejected:
@@ -493,7 +485,7 @@ class RowReader:
                 unused[name] = _SEVERAL
             return self._read_answer(name, answer[0], unused, is_rejected)
         if conversations.are_messages(answer):
-            messages = conversations.read(answer, self.wanted.rules)
+            messages = conversations.read(answer)
             if any(message["role"] == ASSISTANT for message in messages):
                 return answer
             return _to_text(answer)
@@ -510,9 +502,7 @@ class RowReader:
     @functools.cached_property
     def _uncounted_keys(self) -> tuple[str, ...]:
         """The keys of a message that no chat template writes, or that each has to write."""
-        if switches(self.wanted.rules).reads_template_arguments:
-            return "role", "content", COMPLETION, conversations.TEMPLATE_ARGUMENTS
-        return "role", "content", COMPLETION
+        return "role", "content", COMPLETION, conversations.TEMPLATE_ARGUMENTS
 
     def _count_fields(self, record: Record, start: int = 0) -> None:
         messages, fields = record.content, self.account.fields
@@ -566,11 +556,8 @@ def _find_unused(messages: list[Message], cells: Mapping[str, Any]) -> dict[str,
     }
 
 
-def _build_prompt(parts: list[Any], rules: int) -> Any:
+def _build_prompt(parts: list[Any]) -> Any:
     """Return a question together with its context."""
-    if not switches(rules).reads_structured_cells:
-        texts = [part for part in parts if isinstance(part, str) and part.strip()]
-        return BETWEEN.join(texts) if len(texts) > 1 and not _is_empty(parts[0]) else parts[0]
     if conversations.are_messages(parts[0]):
         return parts[0]
     return BETWEEN.join(_to_text(part, "\n") for part in parts if is_filled(part))

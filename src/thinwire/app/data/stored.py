@@ -198,9 +198,8 @@ class Writer:
     """Writes records into a new ``folder``; ``close`` ends it. ``packs``: whether plain messages
     are stored as such, which changes the digest."""
 
-    def __init__(self, folder: Path, packs: bool = True) -> None:
+    def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True)
-        self._packs = packs
         self._folder = folder
         self._content, self._rows = (folder / "content").open("wb"), (folder / "rows").open("wb")
         self._labels: dict[str, int] = {}
@@ -311,7 +310,7 @@ class Writer:
         records, self._pending, self._waiting = self._pending, [], 0
         if not records:
             return
-        contents, kinds = zip(*(_encode(record, self._packs) for record in records), strict=True)
+        contents, kinds = zip(*(_encode(record) for record in records), strict=True)
         places = [record.place.partition(" ") for record in records]
         sources = [
             self.source(record.path, word)
@@ -332,11 +331,11 @@ def _describe(folder: Path, labels: Sequence[str], sources: Sequence[tuple[str, 
     (folder / "about.json").write_text(json.dumps(about), encoding="utf-8")
 
 
-def _encode(record: Record, packs: bool) -> tuple[bytes, int]:
+def _encode(record: Record) -> tuple[bytes, int]:
     """Return the bytes and the kind of a record."""
     if isinstance(content := record.content, str):
         return content.encode(), _UNFINISHED if record.unfinished else TEXT
-    if packs and all(len(message) == 2 for message in content):
+    if all(len(message) == 2 for message in content):
         texts = (message[key].encode() for message in content for key in ("role", "content"))
         return APART.join(texts), PLAIN_EXCHANGE if record.exchange else PLAIN_MESSAGES
     written = json.dumps(content, ensure_ascii=False, default=str)
@@ -354,5 +353,5 @@ def hash_records(records: RecordList | StoredRecords) -> np.ndarray:
     if isinstance(records, StoredRecords):
         keys: np.ndarray = records.rows["key"]
         return keys
-    contents = (_encode(record, True)[0] for record in records)
+    contents = (_encode(record)[0] for record in records)
     return np.fromiter(map(xxhash.xxh3_64_intdigest, contents), np.uint64, len(records))

@@ -20,7 +20,6 @@ from thinwire.app.data import (
     workbook,
 )
 from thinwire.app.data.files import Entry, File, LeftOver
-from thinwire.app.data.rules import RULES, switches
 from thinwire.app.data.splits import find_split
 from thinwire.app.data.table import WHOLE, Contents, Document, Row, Span, Table
 from thinwire.utils.errors import DataError
@@ -76,7 +75,6 @@ def read(
     path: str,
     format: str | None = None,
     tagged: bool = False,
-    rules: int = RULES,
     validating: bool = False,
 ) -> Contents:
     """Read the files that ``files.find`` finds for ``path``.
@@ -90,13 +88,13 @@ def read(
     left_out = LeftOver()
     found: list[tuple[File, Table | Document]] = []
     faults: dict[str, DataError] = {}
-    for file in files.find(path, left_out, True, rules, validating):
+    for file in files.find(path, left_out, True, validating):
         if not file.named and _DESCRIPTION.fullmatch(_get_basename(file)):
             left_out.add(file.name, _DESCRIBES)
             continue
         try:
             form = None if _is_companion(file) else format
-            content = _read_content(file, form, left_out, tagged, rules)
+            content = _read_content(file, form, left_out, tagged)
         except _Unreadable as error:
             if file.named:
                 raise DataError(f"{file.name} is {error}") from None
@@ -115,7 +113,7 @@ def read(
     has_tables = any(isinstance(content, Table) for _, content in found)
     kept: list[Table | Document] = []
     for entry, group in itertools.groupby(found, lambda pair: pair[0].entry.spec and pair[0].entry):
-        some = _mark_named(_drop_copies([*group], has_tables, left_out), rules)
+        some = _mark_named(_drop_copies([*group], has_tables, left_out))
         kept += _select_rows(entry, some) if entry else _iter_declared(some, validating)
     if not kept:
         reasons = ", ".join(f"{thing.count} {thing.why}" for thing in left_out)
@@ -148,10 +146,8 @@ def _drop_settings(
     return kept
 
 
-def _mark_named(found: list[_Found], rules: int) -> list[_Found]:
+def _mark_named(found: list[_Found]) -> list[_Found]:
     """Mark all contents as named, except those of a folder that has both tables and texts."""
-    if not switches(rules).reads_named_texts:
-        return found
     with_tables = {(file.entry, file.root) for file, one in found if isinstance(one, Table)}
     with_texts = {(file.entry, file.root) for file, one in found if isinstance(one, Document)}
     with_both = with_tables & with_texts
@@ -283,7 +279,7 @@ def _start(table: Table) -> list[list[str]]:
 
 
 def _read_content(
-    file: File, form: str | None, left_out: LeftOver, tagged: bool = False, rules: int = 3
+    file: File, form: str | None, left_out: LeftOver, tagged: bool = False
 ) -> list[Table] | Document:
     """Return the tables or the text in a file."""
     head = file.head()
@@ -292,7 +288,7 @@ def _read_content(
     if head.startswith(_POINTER):
         raise DataError(f"{file.name} is only a Git LFS pointer: run git lfs pull in its folder")
     if form in ("parquet", "arrow") or (form is None and columnar.is_columnar(head)):
-        return [columnar.read(file, head, switches(rules).restores_arrow_values)]
+        return [columnar.read(file, head, True)]
     book = workbook.detect_format(file, head) if form in (None, "xlsx") else None
     if book is not None or form == "xlsx":
         return workbook.read(file, left_out, book or "xlsx")
@@ -302,7 +298,7 @@ def _read_content(
         if re.match(start, head, re.DOTALL):
             raise _Unreadable(kind)
     is_table = form is not None or _NAMED_TABLE.search(_get_basename(file)) is not None
-    is_trusted = switches(rules).trusts_valid_tables and is_table and form != "text"
+    is_trusted = is_table and form != "text"
     encoding = encodings.detect(file, is_trusted)
     if encoding is None:
         raise _Unreadable("neither a table nor a text")
@@ -311,10 +307,10 @@ def _read_content(
     if form == "text" or (form is None and _PROSE.fullmatch(file.ending)):
         return _make_document(file, encoding)
     if form in ("json", "jsonl") or (form is None and _is_json(file, encoding, head)):
-        return [_note_encoding(table, encoding) for table in json_rows.read(file, encoding, rules)]
+        return [_note_encoding(table, encoding) for table in json_rows.read(file, encoding)]
     if is_table and _WEB_PAGE.match(head):
         raise DataError(f"{file.name} is a web page; open it in a spreadsheet, save it as .xlsx")
-    if table := delimited.read(file, encoding, is_table, rules):
+    if table := delimited.read(file, encoding, is_table):
         return [_note_encoding(table, encoding)]
     if is_table:
         raise _Unreadable("a table without a row")

@@ -19,14 +19,12 @@ from thinwire.app.config.config import (
     CAUSAL,
     KINDS,
     SEQ2SEQ,
-    TEXTS,
     Config,
     ConfigError,
     LoraConfig,
 )
 from thinwire.app.config.requests import Reason
 from thinwire.app.config.spelling import BACKUP, BASE_ROWS
-from thinwire.app.data.rules import switches
 from thinwire.app.export import gguf, unloaded
 from thinwire.app.export.disk_needs import DiskNeeds
 from thinwire.app.export.gguf import hf_converter, llama_quantize
@@ -44,7 +42,6 @@ from thinwire.app.tasks.pretrained.adapters import (
 )
 from thinwire.app.tasks.pretrained.base_model import base_files
 from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
-from thinwire.app.tasks.pretrained.hf_tokenizer import load_hf_tokenizer
 from thinwire.app.tasks.pretrained.meta_model import (
     build_meta_model,
     dropout_rates,
@@ -494,20 +491,4 @@ def _export_config_source(config: Config) -> str:
     Runs of earlier rules have kept them in transformers' own layout, so their base is preferred as
     long as it is there and has the same configuration, tokens and template.
     """
-    saved = config.model.files
-    if not switches(config.data.rules).keeps_base_layout:
-        with contextlib.suppress(ConfigError):
-            base, stored = (load_hf_config(config, source=s) for s in (config.model.source, saved))
-            base.id2label, base.label2id = stored.id2label, stored.label2id
-            if base.to_diff_dict() == stored.to_diff_dict() and _has_base_tokenizer(config):
-                return config.model.source
-    return saved
-
-
-def _has_base_tokenizer(config: Config) -> bool:
-    """Return whether the base still has the tokens and the template that the run has kept."""
-    if KINDS[config.model.kind] not in TEXTS:
-        return True
-    base = load_hf_tokenizer(config.model.source)
-    kept = load_hf_tokenizer(config.model.files)
-    return bool(base.chat_template == kept.chat_template and base.get_vocab() == kept.get_vocab())
+    return config.model.files

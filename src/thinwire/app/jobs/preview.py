@@ -127,15 +127,15 @@ def build_data_preview(config: Config) -> dict[str, Any]:
         return data_sets[0] | {"mix": data_sets}
     is_vision = KINDS[config.model.kind] in (VISION, IMAGE_CLASSIFIER)
     try:
-        if is_vision or (config.model.path is None and pictures.are_meant(path, config.data.rules)):
-            return _build_image_preview(path, config.data.label, config.data.rules)
+        if is_vision or (config.model.path is None and pictures.are_meant(path)):
+            return _build_image_preview(path, config.data.label)
         return _build_text_preview(config, path)
     except DataError as error:
         raise ConfigError(str(error)) from None
 
 
-def _build_image_preview(path: str, label: str | None, rules: int) -> dict[str, Any]:
-    images = pictures.find(path, label=label, rules=rules)
+def _build_image_preview(path: str, label: str | None) -> dict[str, Any]:
+    images = pictures.find(path, label=label)
     if images is None:
         raise ConfigError(f"{path} has no images")
     sizes = {name: len(split.labels) for name, split in images.parts.items()}

@@ -8,7 +8,6 @@ import torch
 
 from thinwire import optim
 from thinwire.app.config.config import Config
-from thinwire.app.data.rules import switches
 from thinwire.utils import devices
 from thinwire.utils.products import find_fastest_dtype, propose_dtype
 
@@ -64,6 +63,6 @@ def choose_arithmetic(config: Config, device_type: str, fastest: str) -> Arithme
     else:
         return Arithmetic(stored)
     # Autocast would keep a copy in float16 of each weight that is in bfloat16.
-    can_convert = device_type != "cpu" and switches(config.data.rules).suits_dtype_to_device
+    can_convert = device_type != "cpu"
     has_bf16_weights = is_narrow or config.has_bf16_vocab
     return Arithmetic(dtype, True, dtype == "float16" and can_convert and has_bf16_weights)

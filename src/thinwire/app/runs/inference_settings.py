@@ -10,9 +10,8 @@ from typing import Any
 
 from thinwire.app.config import by_name
 from thinwire.app.config.choices import Arrangement
-from thinwire.app.config.config import JOINED, RULES, Config
+from thinwire.app.config.config import JOINED, Config
 from thinwire.app.config.field import Role
-from thinwire.app.data.rules import rules_for_added_data
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.runs.stored_settings import count_machines, count_named_machines
@@ -44,12 +43,7 @@ def load_to_evaluate(folder: Path, given: dict[str, Any], generates: bool = Fals
     values |= _chosen(folder, values)
     given = {**given, "plugin": (*own, *plugins)}
     if "data.path" in given:  # others than those that were trained on
-        rules = RULES
-        if values.get("model.path") is not None:
-            # These rules also decide which tensors a pretrained model has.
-            rules = rules_for_added_data(values["data.rules"])
         values = {k: v for k, v in values.items() if k not in _OF_DATA}
-        values |= {"data.rules": rules}
         values |= _classes_of(folder, values)
         if values.get("data.validation") == 0:  # or nothing of them would be evaluated
             del values["data.validation"]

@@ -127,9 +127,7 @@ def stamp_files(data: DataConfig) -> dict[str, list[int]]:
 
 def are_local(data: DataConfig) -> bool:
     """Return whether all data are files on this machine, and none is on the hub or built in."""
-    entries = [
-        entry for path in list_paths(data) for entry in files.parse_path(path, data.reading_rules)
-    ]
+    entries = [entry for path in list_paths(data) for entry in files.parse_path(path)]
     return bool(entries) and not any(hub.is_id(entry.place) for entry in entries)
 
 
@@ -202,7 +200,7 @@ def _copy_files(data: DataConfig, kept: KeptData) -> KeptData:
         place = make_absolute(os.path.expanduser(entry.place))  # noqa: PTH111
         return _ROOT + place.removeprefix(base) + entry.suffix
 
-    parsed = [files.parse_path(path, data.reading_rules) for path in list_paths(data)]
+    parsed = [files.parse_path(path) for path in list_paths(data)]
     paths = tuple(",".join(map(move_entry, entries)) for entries in parsed)
     kept = dataclasses.replace(kept, base=base, paths=paths)
     for folder in filter(os.path.isdir, places):  # A list may have an empty one.
@@ -287,7 +285,7 @@ def find_kept(scratch: Path) -> KeptData | None:
 def _iter_local_places(data: DataConfig) -> Iterator[str]:
     """Yield the files, folders and patterns among the entries of the settings' paths."""
     for path in list_paths(data):
-        for entry in files.parse_path(path, data.reading_rules):
+        for entry in files.parse_path(path):
             if not hub.is_id(entry.place):
                 yield os.path.expanduser(entry.place)  # noqa: PTH111  Path refuses ~draft.jsonl.
 

@@ -98,18 +98,17 @@ def write_config(folder: Path, config: Config) -> None:
     from any directory."""
     data = config.data
     overrides: dict[str, Any] = {
-        "data.path": data.path and files.to_absolute(data.path, data.rules),
+        "data.path": data.path and files.to_absolute(data.path),
         "model.path": _absolute_if_exists(config.model.path and name_base(config.model.path)),
         "lora.adapter": _absolute_if_exists(config.lora.adapter),
         "verbose": False,
     }
     if data.mix:
         overrides["data.mix"] = tuple(
-            f"{files.to_absolute(path, data.rules)}:{weight}"
-            for path, weight in data.weights.items()
+            f"{files.to_absolute(path)}:{weight}" for path, weight in data.weights.items()
         )
     if data.validation_path:
-        overrides["data.validation"] = files.to_absolute(data.validation_path, data.rules)
+        overrides["data.validation"] = files.to_absolute(data.validation_path)
     write_atomically(folder / CONFIG_FILE, to_toml(config, overrides))
 
 

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, TypeVar
 
 from thinwire.app.config.config import BY_REPLICAS, ConfigError
-from thinwire.app.data.rules import switches
 from thinwire.app.data.table import LeftOut
 from thinwire.app.runs import kept_data, kept_samples
 from thinwire.app.tasks import cuts
@@ -283,7 +282,7 @@ def may_send_rows(config: Config) -> bool:
 
     is_open = config.plan.tied is None or bool(exact_or(str(exchange(config.plan.tied)), ""))
     # The reference of DPO would need its own rows of the embedding.
-    return is_open and not config.train.dpo and switches(config.data.rules).sends_tied_rows
+    return is_open and not config.train.dpo
 
 
 def find_row_tie(config: Config, ties: Sequence[TiedParameter]) -> TiedParameter | None:

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from thinwire.app.config.config import Config
-from thinwire.app.data.rules import switches
 from thinwire.app.tasks import shared_prefixes
 from thinwire.app.tasks.base import IGNORED, Model
 from thinwire.app.tasks.batches import Batch, SampleLengths, Samples, epoch_order, spaced_indices
@@ -117,7 +116,7 @@ class Microbatching(NamedTuple):
             declared_rows=1 if pipeline.microbatch_tokens else config.microbatch_rows,
             padded_rows=padded_rows,
             sharing=sharing,
-            splits=switches(config.data.rules).splits_small_steps,
+            splits=True,
         )
 
     @property

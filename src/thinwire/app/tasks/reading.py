@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from pathlib import Path
 
 from thinwire.app.config.config import CAUSAL, KINDS, SEQ2SEQ, TOKEN_CLASSIFIER, Config, DataConfig
 from thinwire.app.data.columns import Wanted
 from thinwire.app.data.large import Request
 from thinwire.app.data.rows import Field
-from thinwire.app.data.rules import switches
-
-_FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
 
 
 def make_gpt_data_request(data: DataConfig) -> Request:
     """Return the request for the texts of the built-in GPT."""
     assert data.path is not None
-    columns = Wanted(labelled=False, plain=True, rules=data.reading_rules)
+    columns = Wanted(labelled=False, plain=True)
     # Its validation text is held in memory, which data that are large enough to be stored exceed.
     fraction = DataConfig().held_out if data.is_whole else data.held_out
     return Request(data.path, columns, data.format, fraction=fraction, seed=data.seed)
@@ -28,19 +24,14 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
     """Return the request for the texts of a pretrained model that already has ``classes``."""
     data, kind, form = config.data, KINDS[config.model.kind], config.data.format
     assert data.path is not None
-    is_legacy = not switches(data.reading_rules).detects_columns and kind != SEQ2SEQ
     labelled = kind not in (CAUSAL, SEQ2SEQ)
-    if is_legacy and Path(data.path).is_file() and Path(data.path).suffix not in _FIRST_TABLES:
-        form = "text"
     columns = Wanted(
         data.text,
         data.label if labelled else None,
         labelled,
         answers=data.loss == "assistant" or kind == SEQ2SEQ,
-        by_name=is_legacy,
         tagged=kind == TOKEN_CLASSIFIER,
         pairs=kind == SEQ2SEQ,
-        rules=data.reading_rules,
         completions=data.loss == "completion" or config.train.dpo,
         has_classes=bool(classes),
         preferences=config.train.dpo,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from thinwire import ranks
 from thinwire.app.config.config import Config
-from thinwire.app.data.rules import switches
 from thinwire.app.planning.estimate.cache_room import CacheRoom, FreeSpace, Holder
 from thinwire.app.planning.estimate.storage import Allowance
 from thinwire.app.planning.measure.free_space import gather_spaces, measure_free_space
@@ -33,7 +32,7 @@ def settle_allowance(
 
     ``saved_bytes`` is the space that the run already takes on this machine.
     """
-    if not (switches(config.data.rules).caches_a_share and is_caching_budget(config.plan.forward)):
+    if not (is_caching_budget(config.plan.forward)):
         return None
     # A machine has the number of its first rank.
     machine = place.rank - run_folder.local_rank % place.local_world_size

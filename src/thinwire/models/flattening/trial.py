@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import find_blocks, get_attention
-from thinwire.models.flattening.masks import MaskForm, find_windows, list_mask_forms, make_arguments
+from thinwire.models.flattening.masks import MaskForm, list_mask_forms, make_arguments
 from thinwire.models.flattening.mixers import WholeTexts
 from thinwire.models.flattening.small_copy import MAX_TOKENS, build_small_copy
 from thinwire.models.flattening.texts import FlatTexts
@@ -35,16 +35,12 @@ class Flattening(NamedTuple):
         mixers: The classes of its layers that have to see whole texts.
         shares_prefixes: Whether the texts of a row may continue one copy of their prefix.
         obstacle: The reason why it can't flatten texts, or can't share a prefix.
-        splits_packed_rows: Whether attention may run text by text in a row without a prefix.
-        splits_windows: Whether it may do so if a text is longer than a window.
     """
 
     mask_form: MaskForm | None = None
     mixers: tuple[type, ...] = ()
     shares_prefixes: bool = False
     obstacle: str = ""
-    splits_packed_rows: bool = True
-    splits_windows: bool = True
 
     @property
     def packs(self) -> bool:
@@ -65,13 +61,9 @@ class Flattening(NamedTuple):
             planned: The positions of the largest pass, for which there is enough memory.
         """
         assert self.mask_form is not None
-        may_split = self.splits_packed_rows and (
-            self.splits_windows or not find_windows(config, texts)
-        )
+        may_split = True
         may_split = (may_split or texts.longest_prefix > 0) and not torch.compiler.is_compiling()
-        arguments = make_arguments(
-            config, self.mask_form, texts, like, may_split, self.splits_windows
-        )
+        arguments = make_arguments(config, self.mask_form, texts, like, may_split, True)
         if not self.mixers:
             yield arguments
             return
@@ -83,13 +75,13 @@ _RESULTS: dict[tuple[type, str, str | None], Flattening] = {}
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def try_flattening(model_class: type, config: Any, with_router_loss: bool = False) -> Flattening:
+def try_flattening(model_class: type, config: Any) -> Flattening:
     """Return how a causal language model of the transformers library flattens texts.
 
     A configuration may ask for the model's own router loss, which fails on the masks of flattened
     texts. Stages never compute that loss, so the trial does so only ``with_router_loss``.
     """
-    if not with_router_loss and getattr(config.get_text_config(), "output_router_logits", False):
+    if getattr(config.get_text_config(), "output_router_logits", False):
         config = copy.deepcopy(config)
         config.get_text_config().output_router_logits = False
     attention = get_attention(config.get_text_config())

@@ -18,7 +18,6 @@ from thinwire.app.data.images.image_files import (
     check_train,
     open_image,
 )
-from thinwire.app.data.rules import RULES
 from thinwire.app.data.splits import Part
 from thinwire.app.data.table import LeftOut, Table, unite_sets
 from thinwire.utils.errors import DataError
@@ -26,18 +25,16 @@ from thinwire.utils.errors import DataError
 _LABELS = ("label", "labels", "fine label", "class")
 
 
-def find(
-    path: str, label: str | None = None, rules: int = RULES, validating: bool = False
-) -> Pictures | None:
+def find(path: str, label: str | None = None, validating: bool = False) -> Pictures | None:
     """Return the images in the tables that ``path`` stands for; None where no column has any.
 
     ``label``: the column with their classes, None to find it.
     """
     contents, root = (
-        tables.read(path, None, False, rules, validating),
-        files.get_roots(path, rules),
+        tables.read(path, None, False, validating),
+        files.get_roots(path),
     )
-    named = places.assign_tables([places.split_below(t.path, root) for t in contents.tables], rules)
+    named = places.assign_tables([places.split_below(t.path, root) for t in contents.tables])
     rows_of: dict[Part, list[_Rows]] = {}
     for table, by_name in zip(contents.tables, named, strict=True):
         if rows := _find_rows(table, label):

@@ -90,7 +90,6 @@ def label_by_tables(
     other_files: Iterable[File],
     label_column: str | None,
     left_out: LeftOver,
-    rules: int,
 ) -> Pictures | None:
     """Return the images with the classes that tables give them, or None if no table does.
 
@@ -100,14 +99,13 @@ def label_by_tables(
         other_files: The files beside them, of which some may be tables.
         label_column: The column with the classes, or None to detect it.
         left_out: Receives the files and rows that are not used.
-        rules: The value of ``data.rules``.
     """
     index = _ImageIndex(file for _, file in images)
-    folder_splits = _find_folder_splits(images, rules)
+    folder_splits = _find_folder_splits(images)
     all_tables = [*_iter_tables(other_files, left_out)]
-    roots = files.get_roots(path, rules)
+    roots = files.get_roots(path)
     table_places = [places.split_below(table.path, roots) for table in all_tables]
-    table_splits = places.assign_tables(table_places, rules)
+    table_splits = places.assign_tables(table_places)
 
     claims: list[_Claim] = []
     column_names: dict[str, None] = {}  # an ordered set
@@ -133,10 +131,10 @@ def label_by_tables(
     return dataclasses.replace(pictures, parts={**pictures.parts, "train": train})
 
 
-def label_by_names(images: Sequence[Placed], left_out: LeftOver, rules: int) -> Pictures | None:
+def label_by_names(images: Sequence[Placed], left_out: LeftOver) -> Pictures | None:
     """Return the images with the classes in their names, as in ``cat.7.jpg``, or else None."""
     by_split: _ImagesBySplit = defaultdict(dict)
-    folder_splits = _find_folder_splits(images, rules)
+    folder_splits = _find_folder_splits(images)
     for _, file in images:
         split = folder_splits[file.name] or "train"
         match = _NAME_AND_NUMBER.fullmatch(PurePosixPath(file.name).stem)
@@ -154,9 +152,9 @@ def label_by_names(images: Sequence[Placed], left_out: LeftOver, rules: int) -> 
     return dataclasses.replace(pictures, notes=("the classes are in the names of the images",))
 
 
-def _find_folder_splits(images: Sequence[Placed], rules: int) -> dict[str, Part | None]:
+def _find_folder_splits(images: Sequence[Placed]) -> dict[str, Part | None]:
     """Return the split that its data set or its folders give each image, by the file's name."""
-    splits = places.assign_tables([place[:-1] for place, _ in images], rules)
+    splits = places.assign_tables([place[:-1] for place, _ in images])
     return {file.name: file.part or split for (_, file), split in zip(images, splits, strict=True)}
 
 

@@ -29,13 +29,11 @@ from thinwire.app.data.images.image_files import (
     is_called_one,
     is_picture,
 )
-from thinwire.app.data.rules import RULES, rules_for_added_data, switches
 from thinwire.app.data.splits import Part, are_twins, assign_splits, find_split
 from thinwire.utils import confinement
 from thinwire.utils.disk import by_name
 from thinwire.utils.errors import DataError
 
-_FIRST = (".png", ".jpg", ".jpeg")  # endings that the first release read
 _SPLIT_SETS: tuple[set[Part], ...] = (
     {"train", "test"},
     {"train", "validation"},
@@ -50,9 +48,7 @@ class _NoClassesError(DataError):
 
 def find(
     path: str,
-    first: bool = False,
     label: str | None = None,
-    rules: int = RULES,
     validating: bool = False,
 ) -> Pictures | None:
     """Return the images of ``path``, or None if there are none.
@@ -62,27 +58,26 @@ def find(
     ``files.find``. Raises a one-line DataError if the classes can't be determined.
     """
     confinement.check(path)
-    rules = 1 if first else rules
-    root = files.get_roots(path, rules)
+    root = files.get_roots(path)
     if Path(path).is_dir() and (images := arrays.find(Path(path))):
         return images
     for packed in (False, True):  # an archive beside images is where they come from
         left_out = LeftOver()
         pictures: list[Placed] = []
         beside: list[File] = []
-        for file in files.find(path, left_out, packed, rules, validating):
-            if file.ending in _FIRST if first else is_picture(file):
-                pictures.append((_get_folders(file, root, rules), file))
+        for file in files.find(path, left_out, packed, validating):
+            if is_picture(file):
+                pictures.append((_get_folders(file, root), file))
             else:
                 beside.append(file)
         if any(columnar.is_columnar(file.head(8)) for file in beside) and (
-            stored := image_tables.find(path, label, rules, validating)
+            stored := image_tables.find(path, label, validating)
         ):
             return stored
         if pictures:
             if sliced := next((f.entry for _, f in pictures if "[" in (f.entry.spec or "")), None):
                 raise DataError(f"{sliced.place}{sliced.suffix}: only tables of images are sliced")
-            return _label_images(path, pictures, beside, label, left_out, rules)
+            return _label_images(path, pictures, beside, label, left_out)
     return None
 
 
@@ -92,79 +87,70 @@ def _label_images(
     beside: Sequence[File],
     label: str | None,
     left_out: LeftOver,
-    rules: int,
 ) -> Pictures:
     """Images with their classes: by their folders, else by a table beside them, else by their
     names."""
     in_folders = copy.deepcopy(left_out)
-    first = not switches(rules).finds_image_layouts
 
     def from_table() -> Pictures | None:
-        return lists.label_by_tables(path, found, beside, label, copy.deepcopy(left_out), rules)
+        return lists.label_by_tables(path, found, beside, label, copy.deepcopy(left_out))
 
-    has_list = not first and (label is not None or lists.has_metadata(beside))
+    has_list = label is not None or lists.has_metadata(beside)
     if has_list and (pictures := from_table()):
         return pictures
     for file in beside:
         in_folders.add(file.name, "no picture")
     try:
-        return _label_by_folders(path, found, in_folders, rules)
+        return _label_by_folders(path, found, in_folders)
     except _NoClassesError:
-        if first:
-            raise
-        pictures = from_table() or lists.label_by_names(found, in_folders, rules)
+        pictures = from_table() or lists.label_by_names(found, in_folders)
         if pictures is None:
             raise
         return pictures
 
 
-def are_meant(path: str, rules: int = RULES) -> bool:
+def are_meant(path: str) -> bool:
     """Whether ``path`` stands for images rather than for texts: most files are, or tables have
     some."""
     if Path(path).is_dir() and arrays.find_root(Path(path)):
         return True
     for packed in (False, True):
-        every = list(files.find(path, LeftOver(), packed, rules))
+        every = list(files.find(path, LeftOver(), packed))
         if count := sum(map(is_called_one, every)):
-            return 2 * count > len(every) and not _has_chats(every, rules)
+            return 2 * count > len(every) and not _has_chats(every)
     heads = ((file, file.head()) for file in every[:_FEW])
     table = next((columnar.read(file, h) for file, h in heads if columnar.is_columnar(h)), None)
     has_images = table is not None and image_tables.find_image_column(table) is not None
-    return has_images and not _has_chats(every, rules)
+    return has_images and not _has_chats(every)
 
 
-def _has_chats(every: Sequence[File], rules: int) -> bool:
+def _has_chats(every: Sequence[File]) -> bool:
     """Return whether one of the first tables has chats, whose images then have no classes."""
-    wanted = columns.Wanted(labelled=False, images=True, rules=rules)
+    wanted = columns.Wanted(labelled=False, images=True)
     for file in [file for file in every if file.path and not is_called_one(file)][:_FEW]:
         with contextlib.suppress(DataError):
-            for table in tables.read(str(file.path), rules=rules).tables:
+            for table in tables.read(str(file.path)).tables:
                 _, row = next(table.rows(), ("", {}))
                 if column_detection.detect_columns(table.columns, [row], wanted, "").kind != "text":
                     return True
     return False
 
 
-def add_validation(
-    pictures: Pictures, path: str, label: str | None = None, rules: int = RULES
-) -> Pictures:
+def add_validation(pictures: Pictures, path: str, label: str | None = None) -> Pictures:
     """Return ``pictures`` with the images of ``path`` as the validation split.
 
     If ``path`` has several splits, its validation split is taken, or else its test split.
     """
-    others = find(path, False, label, rules_for_added_data(rules), validating=True)
+    others = find(path, label, validating=True)
     if others is None:
         raise DataError(f"{path} has no images to validate on")
     named = _make_class_lookup(pictures.classes)
     part = others.parts["train"]
-    if switches(rules).validates_on_one_split:
-        part = others.parts.get("validation") or others.parts.get("test") or part
-        if any(
-            file.part or file.entry.spec for file in files.find(path, LeftOver(), False, 3, True)
-        ):
-            trained = {picture.where for picture in pictures.parts["train"].pictures()}
-            if any(picture.where in trained for picture in part.pictures()):
-                raise DataError(f"{path} has images that are trained on; name another split")
+    part = others.parts.get("validation") or others.parts.get("test") or part
+    if any(file.part or file.entry.spec for file in files.find(path, LeftOver(), False, True)):
+        trained = {picture.where for picture in pictures.parts["train"].pictures()}
+        if any(picture.where in trained for picture in part.pictures()):
+            raise DataError(f"{path} has images that are trained on; name another split")
     for label in others.classes:
         if named(label) is None:
             raise DataError(f"{path}: '{label}' is a class that is not trained on")
@@ -174,7 +160,7 @@ def add_validation(
     return dataclasses.replace(pictures, parts={**pictures.parts, "validation": part})
 
 
-def _get_folders(file: File, path: str, rules: int) -> tuple[str, ...]:
+def _get_folders(file: File, path: str) -> tuple[str, ...]:
     """The folders of a file below ``path``; of several, below what these are in. Where a data set
     has splits, these are the split and the folder of the class."""
     if file.part is not None:
@@ -187,7 +173,7 @@ def _get_folders(file: File, path: str, rules: int) -> tuple[str, ...]:
             if file.name.startswith(root + "/"):
                 place = PurePosixPath(file.name.removeprefix(root + "/")).parts
                 name = PurePosixPath(root).name
-                if not switches(rules).splits_by_siblings or len(place) == 1:
+                if len(place) == 1:
                     return (name, *place) if len(place) == 1 or find_split(name) else place
                 parts = assign_splits([PurePosixPath(other).name for other in roots])
                 return (parts[name] or "train", *place) if any(parts.values()) else place
@@ -200,11 +186,10 @@ def _make_class_lookup(classes: Sequence[str]) -> Callable[[str], str | None]:
     return lambda name: name if name in classes else alike.get(labels.normalize(name))
 
 
-def _label_by_folders(path: str, found: list[Placed], left_out: LeftOver, rules: int) -> Pictures:
+def _label_by_folders(path: str, found: list[Placed], left_out: LeftOver) -> Pictures:
     """Return images that have a folder for each class, perhaps below a folder for each split."""
     found = _strip_common(found)
-    first = not switches(rules).finds_image_layouts
-    parted = _group_by_split(path, found if first else _drop_others(found, left_out), rules)
+    parted = _group_by_split(path, _drop_others(found, left_out))
     parts = {part: _strip_common(inside) for part, inside in parted.items()}
     check_train(path, parts)
     classes = sorted({place[0] for place, _ in parts["train"] if len(place) > 1})
@@ -213,7 +198,7 @@ def _label_by_folders(path: str, found: list[Placed], left_out: LeftOver, rules:
             f"{path} has images in {'one folder' if classes else 'no folders'}; one "
             "for each of two classes or more is needed, or a table with their names and classes"
         )
-    if not first and {*map(find_split, classes)} in _SPLIT_SETS:
+    if {*map(find_split, classes)} in _SPLIT_SETS:
         raise _NoClassesError(
             f"{path} has images in {' and '.join(classes)}, but none in folders of classes; a "
             "folder for each class is needed, or a table with their names and classes"
@@ -266,17 +251,13 @@ def _drop_others(found: Sequence[Placed], left_out: LeftOver) -> list[Placed]:
     return [(place, file) for place, file in found if place[0] not in others]
 
 
-def _group_by_split(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list[Placed]]:
+def _group_by_split(path: str, found: Sequence[Placed]) -> dict[Part, list[Placed]]:
     """Group images by the split that a folder above or below their class names."""
     above = {place[0]: find_split(place[0]) for place, _ in found if len(place) > 1}
-    first = not switches(rules).finds_image_layouts
-    if first:
-        above = {name: part if name == part else None for name, part in above.items()}
-    elif switches(rules).splits_by_siblings:
-        above = assign_splits(above)
-        held = [name for name, part in above.items() if part]
-        for name in above.keys() - held:
-            above[name] = "train" if any(are_twins(name, other) for other in held) else None
+    above = assign_splits(above)
+    held = [name for name, part in above.items() if part]
+    for name in above.keys() - held:
+        above[name] = "train" if any(are_twins(name, other) for other in held) else None
     with_classes = {place[0] for place, _ in found if len(place) > 2}
     others = [name for name, part in above.items() if part is None]
     has_parts = any(above[name] for name in with_classes)  # a class may be called train too
@@ -291,7 +272,7 @@ def _group_by_split(path: str, found: Sequence[Placed], rules: int) -> dict[Part
         part: Part | None = "train"
         if has_parts and not others:
             part, place = above.get(place[0]), place[1:] or place
-        elif "train" in below and None not in below and not first:
+        elif "train" in below and None not in below:
             part, place = find_split(place[1]), (place[0], *place[2:])
         parts.setdefault(part or "train", []).append((place, file))
     return parts

@@ -20,7 +20,6 @@ from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data import cards, hub
 from thinwire.app.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
 from thinwire.app.data.places import make_absolute, use_slashes
-from thinwire.app.data.rules import switches
 from thinwire.app.launch.job import Source
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.protocol.conversation import RpcEndpoint, safe_join
@@ -154,9 +153,7 @@ def _list_named(
         is_sent = setting.partition(".")[0] in (*sent, "script", "plugin")
         for number, entry in _numbered_entries(setting, path, config):
             files = Entry(config.model.source) if setting == "model.path" else entry
-            listed, sent_split = _list_entry_files(
-                setting, files, is_sent, config.data.reading_rules, read or [], screen
-            )
+            listed, sent_split = _list_entry_files(setting, files, is_sent, read or [], screen)
             text = use_slashes(entry.place)
             source = Source(
                 setting,
@@ -178,7 +175,7 @@ def _list_named(
 def _numbered_entries(setting: str, path: str, config: Config) -> list[tuple[int | None, Entry]]:
     """Return the entries of a data path with splits or ids, or else the path without a number."""
     if setting.startswith("data."):
-        parsed = parse_path(path, config.data.reading_rules)
+        parsed = parse_path(path)
         if any(entry.suffix or hub.is_id(entry.place) for entry in parsed):
             return [*enumerate(parsed)]
     return [(None, Entry(path))]
@@ -231,7 +228,7 @@ def _names_under_root(paths: list[str], root: Path) -> list[str]:
 
 
 def _list_entry_files(
-    setting: str, entry: Entry, is_sent: bool, rules: int, read: list[str], screen: Console
+    setting: str, entry: Entry, is_sent: bool, read: list[str], screen: Console
 ) -> tuple[dict[str, dict[str, list[Any]]], str]:
     """Return the files of an entry by their roots, and the split that selects it in a copy."""
     roots = _expand_paths(entry.place)
@@ -243,9 +240,9 @@ def _list_entry_files(
         names = {root: _list_plugin_files(root) for root in roots}
     else:
         if not roots and is_sent and hub.is_id(entry.place):
-            fetched = hub.fetch(entry.place, entry.spec, setting == "data.validation", rules)
+            fetched = hub.fetch(entry.place, entry.spec, setting == "data.validation")
             roots = [fetched.folder / file for file in fetched.files]
-            if switches(rules).reads_cards and (fetched.splits is not None or len(roots) > 1):
+            if fetched.splits is not None or len(roots) > 1:
                 roots = [fetched.folder]
                 config = fetched.config or None
                 if config is None and not cards.has_splits(fetched.folder):

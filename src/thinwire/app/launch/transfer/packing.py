@@ -27,7 +27,6 @@ from torch import Tensor
 
 from thinwire.app.config import by_name, plugins
 from thinwire.app.config.config import Config
-from thinwire.app.data.rules import switches
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.transfer.receiving import DIGEST
 from thinwire.app.planning.threads import default_threads
@@ -62,7 +61,7 @@ class TensorEntry(NamedTuple):
 
 def has_untied_head(config: Config, has_data: bool) -> bool:
     """Return whether a run unties the head of its model, which only all shards together tell."""
-    if not switches(config.data.rules).unties_stored_head or is_kept(config.model.source):
+    if is_kept(config.model.source):
         return False
     # A job with data has the model's facts already. Finding them takes longer than the test below.
     if has_data and not load_facts(config).has_ties:

@@ -12,7 +12,6 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.app.config.config import Config
-from thinwire.app.data.rules import switches
 from thinwire.app.planning.estimate import memory, storage
 from thinwire.app.tasks.base import Model
 from thinwire.app.tasks.batches import Samples
@@ -126,7 +125,7 @@ class CacheRoom:
             is_short = self._find_ram(machine, ends) < STEPS_IN_RAM * self.need.step_bytes
             if is_short and self.spaces[machine].rank_disk:
                 return False
-        least = _MIN_SHARE if switches(self.config.data.rules).caches_a_share else 1.0
+        least = _MIN_SHARE
         return self.estimate_share(holders, replicas) >= least
 
     def count_disk_bytes(self, holders: Sequence[Holder], replicas: int = 1) -> float:

@@ -14,7 +14,6 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire.app.config.config import KINDS, SEQ2SEQ, Config, ParallelConfig
-from thinwire.app.data.rules import switches
 from thinwire.app.planning.estimate import memory
 from thinwire.app.planning.measure.coding import CodingCost, measure_coding
 from thinwire.app.planning.resolve import budgets
@@ -207,7 +206,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         sample_noun=task.sample_noun,
         has_images=data.images is not None,
         first_blocks=data.first_blocks,
-        splits=switches(config.data.rules).splits_small_steps,
+        splits=True,
         exchange=choose_exchange(config),
     )
     return work, model

@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 from thinwire.app.config.config import CAUSAL, KINDS, SEQ2SEQ, TEXTS, Config, PlanConfig
 from thinwire.app.config.plans import read_edges, write_edges
-from thinwire.app.data.rules import switches
 
 Pair = tuple[str, str]
 #: The bits of first visits and of gradients in a pipeline with one link.
@@ -106,9 +105,7 @@ def default_schemes(links: int, caches: bool, trains_all: bool, is_weighted: boo
 def can_use_bit_budgets(config: Config) -> bool:
     """Return whether a run is of a kind that takes the budgets by default."""
     task = KINDS[config.model.kind]
-    if switches(config.data.rules).budgets_all_texts:
-        return task in TEXTS
-    return task == CAUSAL and config.lora.rank is not None
+    return task in TEXTS
 
 
 def list_budgets(config: Config, caches: bool, links: int | None = None) -> list[Pair]:

@@ -18,7 +18,6 @@ from thinwire.app.config.config import (
     ResolvedConfig,
 )
 from thinwire.app.config.quantities import get_min_bytes
-from thinwire.app.data.rules import switches
 from thinwire.app.planning.estimate import step_time, storage
 from thinwire.app.planning.estimate.cache_room import CacheRoom, FreeSpace, Holder
 from thinwire.app.planning.resolve import budgets
@@ -204,7 +203,7 @@ def build_sampler(config: Config, task: Task, training: Samples) -> BatchSampler
     parallel = config.parallel
     shares, microbatches = zip(*config.sampled_replicas, strict=True)
     min_rows = [task.min_rows * count for count in microbatches]
-    keeps_all = switches(config.data.rules).keeps_last_samples and KINDS[config.model.kind] in TEXTS
+    keeps_all = KINDS[config.model.kind] in TEXTS
     rotations = [training.rotation] * len(shares)
     local_counts = []
     for replica, targets in enumerate(config.data.own_targets):

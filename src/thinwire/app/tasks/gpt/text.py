@@ -9,7 +9,6 @@ from __future__ import annotations
 import bisect
 import hashlib
 import json
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -22,14 +21,13 @@ import zstandard
 from torch import Tensor
 
 from thinwire.app.config.config import ConfigError, DataConfig
-from thinwire.app.data import files, large, records, tables
+from thinwire.app.data import files, large
 from thinwire.app.data.places import split_below
 from thinwire.app.data.record import Record
 from thinwire.app.data.records import Records
-from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords
 from thinwire.app.data.stream import TextStream
-from thinwire.app.data.table import Contents, LeftOut, count_causes
+from thinwire.app.data.table import LeftOut, count_causes
 from thinwire.app.tasks import batches, reading
 from thinwire.app.tasks.base import IGNORED, Data
 from thinwire.app.tasks.batches import Batch
@@ -45,7 +43,6 @@ _MIN_PARAGRAPH = 80  # bytes; shorter ones ("Note:", "and") are shared without b
 _SEPARATOR = b"\n\n"
 _CRLF = b"\r\n"
 _BUILT_IN = "pydoc_data.topics"  # the source of the text that comes with thinwire
-_TABLE = re.compile(r"\.(csv|tsv|tab|json|jsonl|ndjson)(\.txt)?$", re.IGNORECASE)
 _BUILT_IN_FILE = "python-3.11-reference.json.zst"
 
 
@@ -201,33 +198,12 @@ class _Corpus:
 
 def _read_corpus(config: DataConfig, cache_dir: Path | None) -> _Corpus:
     """Read the texts of ``--data.path``. A table has them in one of its columns."""
-    if config.path is None or not switches(config.rules).gpt_reads_tables:
+    if config.path is None:
         return _Corpus(*read_documents(config.path))
     with blame("--data.path", DataError):
-        if not switches(config.rules).weighs_texts_against_tables:
-            return _read_legacy_corpus(config, config.path, cache_dir)
         return _corpus_from_records(
             large.load(reading.make_gpt_data_request(config), cache_dir), config
         )
-
-
-def _read_legacy_corpus(config: DataConfig, path: str, cache_dir: Path | None) -> _Corpus:
-    if config.format == "text" and not any(e.suffix for e in files.parse_path(path, config.rules)):
-        return _Corpus(*read_documents(path))
-    contents = tables.read(path, config.format, rules=config.rules)
-    if not contents.tables:
-        return _corpus_from_documents(contents, files.get_roots(path, config.rules))
-    if contents.documents:
-        all_texts, skipped = read_documents(path)
-        texts = {name: text for name, text in all_texts.items() if not _TABLE.search(name)}
-        if 0 < len(texts) < len(all_texts):
-            return _Corpus(texts, skipped | {"tables beside texts": len(all_texts) - len(texts)})
-        return _Corpus(all_texts, skipped)
-    request = reading.make_gpt_data_request(config)
-    rows = large.store_if_large(request, cache_dir) or records.build_records(
-        contents, path, request.wanted
-    )
-    return _corpus_from_records(rows, config)
 
 
 def _corpus_from_records(dataset: Records, config: DataConfig) -> _Corpus:
@@ -236,7 +212,7 @@ def _corpus_from_records(dataset: Records, config: DataConfig) -> _Corpus:
         unused.append(LeftOut("the test split", "texts to test on", len(dataset.test)))
     left_out = *dataset.account(reading.why_field_unused), *unused
     root, skipped = (
-        files.get_roots(str(config.path), config.rules),
+        files.get_roots(str(config.path)),
         dataset.skipped | count_causes(unused),
     )
     validation = {} if dataset.validation is None else _texts_by_name(dataset.validation, root)
@@ -245,18 +221,6 @@ def _corpus_from_records(dataset: Records, config: DataConfig) -> _Corpus:
         return _Corpus({}, skipped, validation, dataset.notes, stream, left_out)
     texts = _texts_by_name(dataset.train, root)
     return _Corpus(texts, skipped, validation, dataset.notes, None, left_out)
-
-
-def _corpus_from_documents(contents: Contents, root: str) -> _Corpus:
-    """Return the texts by name, split as a dataset card says; test texts are not used."""
-    splits: dict[str, dict[str, bytes]] = {"train": {}, "validation": {}, "test": {}}
-    for doc in contents.documents:
-        name = "/".join(split_below(doc.path, root)) + (
-            f"#{doc.span.first}" if doc.span.first else ""
-        )
-        splits[doc.split or "train"][name] = doc.text.encode()
-    unused = {"texts to test on": len(splits["test"])} if splits["test"] else {}
-    return _Corpus(splits["train"], count_causes(contents.left_out) | unused, splits["validation"])
 
 
 def _texts_by_name(rows: Iterable[Record], root: str) -> dict[str, bytes]:

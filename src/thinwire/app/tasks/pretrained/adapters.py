@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from thinwire.app.config.config import Config, ConfigError, LoraConfig
-from thinwire.app.data.rules import switches
 from thinwire.app.runs import adapter_config
 from thinwire.models.files import Files
 from thinwire.models.initial_weights import parameters_on_meta
@@ -61,19 +60,19 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
         return model
     if lora.layout is not None:
         return _add_lora_from_layout(model, config, adapter_config.parse_layout(lora.layout))
-    trains_new = adds_new_layers and switches(config.data.rules).trains_new_layers
+    trains_new = adds_new_layers
     new = find_new_layers(model, config) if trains_new else ()
     if defaults_to_all_linear(model, config):
         accepted = choose_default_targets(model, config)
         lora = dataclasses.replace(lora, targets=accepted.targets if accepted else _ALL_LINEAR)
-    return _add_lora(model, lora, config.data.rules, new)
+    return _add_lora(model, lora, new)
 
 
-def _add_lora(model: Any, lora: LoraConfig, rules: int, new: Iterable[str]) -> Any:
+def _add_lora(model: Any, lora: LoraConfig, new: Iterable[str]) -> Any:
     """Adapt the layers in ``lora.targets``, and make the ``new`` ones trainable."""
     layers = [name for name, _ in model.named_modules()]
     frozen = [*_frozen_modules(model)]
-    targets = _resolve_targets(model, lora.targets, rules)
+    targets = _resolve_targets(model, lora.targets)
     names = [] if isinstance(targets, str) else [name for name in targets if name != _ALL_LINEAR]
     settings = _lora_kwargs(model, lora, _modules_to_save(model, lora, new, frozen))
     routers = [name for name, layer in model.named_modules() if _is_router(layer)]
@@ -94,17 +93,16 @@ def _add_lora(model: Any, lora: LoraConfig, rules: int, new: Iterable[str]) -> A
         )
     peft_model = _inject_lora(model, targets, settings)
     _check_targets(peft_model, names if lora.targets else (), layers)
-    if switches(rules).handles_multimodal_models:
-        # PEFT's exclude_modules does not apply to fused experts.
-        for name in frozen:
-            model.get_submodule(name).requires_grad_(False)
+    # PEFT's exclude_modules does not apply to fused experts.
+    for name in frozen:
+        model.get_submodule(name).requires_grad_(False)
     return peft_model
 
 
 def _add_lora_from_layout(model: Any, config: Config, layout: dict[str, Any]) -> Any:
     """Adapt the layers that PEFT's own arguments name, so that a stored adapter fits."""
     frozen = [*_frozen_modules(model)]
-    default_targets = _resolve_targets(model, config.lora.targets, config.data.rules)
+    default_targets = _resolve_targets(model, config.lora.targets)
     targets = layout.pop("target_modules", default_targets)
     settings = _lora_kwargs(model, config.lora, []) | layout
     peft_model = _inject_lora(model, _ALL_LINEAR if targets == [_ALL_LINEAR] else targets, settings)
@@ -137,7 +135,7 @@ def defaults_to_all_linear(model: Any, config: Config) -> bool:
     lora = config.lora
     if lora.rank is None or lora.targets is not None or lora.layout is not None:
         return False
-    return _resolve_targets(model, None, config.data.rules) == [_ALL_LINEAR]
+    return _resolve_targets(model, None) == [_ALL_LINEAR]
 
 
 def choose_default_targets(model: Any, config: Config) -> DefaultTargets | None:
@@ -150,7 +148,7 @@ def choose_default_targets(model: Any, config: Config) -> DefaultTargets | None:
     def try_targets(targets: str) -> Any:
         lora = dataclasses.replace(config.lora, targets=targets, modules_to_save=None)
         try:
-            return _add_lora(copy.deepcopy(shallow), lora, config.data.rules, ())
+            return _add_lora(copy.deepcopy(shallow), lora, ())
         except ConfigError:
             return None
 
@@ -279,24 +277,20 @@ def _is_router(layer: nn.Module) -> bool:
     return isinstance(layer, nn.Linear) and type(layer).__name__.endswith("Router")
 
 
-def _resolve_targets(model: Any, text: str | None, rules: int) -> str | list[str]:
+def _resolve_targets(model: Any, text: str | None) -> str | list[str]:
     """Return the layers to adapt, as a regular expression or as a list of names."""
     from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as USUAL
 
     if text is None:
         default = USUAL.get(model.config.model_type)
-        if default is None and switches(rules).handles_multimodal_models:
+        if default is None:
             default = USUAL.get(model.config.get_text_config().model_type)
         if default is None or hasattr(model.config, LAYOUT):
             return [_ALL_LINEAR]
         return default if isinstance(default, str) else [*default]
     if re.search(r"[^\w.,\s-]", text):
         return text
-    names = _split_names(text)
-    if not switches(rules).combines_lora_targets and len(names) > 1:
-        # These runs have trained the other names alone.
-        return [name for name in names if name != _ALL_LINEAR]
-    return names
+    return _split_names(text)
 
 
 def _modules_to_save(

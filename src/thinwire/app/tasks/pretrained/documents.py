@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 
 from thinwire.app.config.config import CAUSAL, KINDS, Config
 from thinwire.app.data.record import Record
-from thinwire.app.data.rules import switches
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 #: With fewer documents, or with more than this fraction of their text, one is not held out whole.
@@ -21,7 +20,7 @@ _PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
 
 def splits_texts(config: Config) -> bool:
     """Return whether a run splits long plain texts even without packing."""
-    is_default = switches(config.data.reading_rules).splits_documents and not config.train.dpo
+    is_default = not config.train.dpo
     is_causal = KINDS[config.model.kind] == CAUSAL
     return is_causal and is_default and config.data.long_texts in (None, "split")
 

@@ -17,7 +17,6 @@ from torch import Tensor
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data.record import Record
-from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords
 from thinwire.app.data.stream import TextStream
 from thinwire.app.data.unusable import Faults
@@ -106,10 +105,7 @@ class StoredSplit:
     def build_samples(self, pad: int, limit: int | None) -> batches.Samples:
         """Return the samples of the split, at most ``limit`` of them."""
         if self.windows:
-            apart = switches(self.builder.config.data.rules).keeps_texts_apart
-            return WindowSamples(
-                self.stream, limit, self.builder.tokenizer.eos_id if apart else None
-            )
+            return WindowSamples(self.stream, limit, self.builder.tokenizer.eos_id)
         if self.builder.packed:
             return PackedSamples(self.packs, pad, limit)
         return RecordSamples(self.records, self.builder, pad, limit)
@@ -132,7 +128,7 @@ def make_stored_split(
             splits = False  # Packing splits such a corpus without holding it in memory.
         if splits and (records.sizes[records.mark_texts()] > builder.context).any():
             return None
-        packed = builder.packed and switches(config.data.rules).packs_stored_chats
+        packed = builder.packed
         # A long text is only found during training, when it is too late to refuse it.
         builder = dataclasses.replace(builder, packed=packed, may_truncate=True)
     return StoredSplit(records, builder, windows)
@@ -262,9 +258,8 @@ class RecordSamples(TextSamples):
         if self._latest is None or self._latest[0] != key:
             records = [self._records[row] for row in self.selected[indices].tolist()]
             split = _tokenize_or_blank(self._builder, records, self._builder.build_split)
-            apart = switches(self._builder.config.data.rules).keeps_texts_apart
             tokens = split.tokens
-            samples = TextSamples(tokens, self.context, self.pad, split.labels, separate=apart)
+            samples = TextSamples(tokens, self.context, self.pad, split.labels, separate=True)
             batch = samples.get_batch(torch.arange(len(indices)))
             self._latest = key, dataclasses.replace(batch, sample_ids=indices)
         return self._latest[1]

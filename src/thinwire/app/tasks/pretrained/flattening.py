@@ -5,41 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from thinwire.app.config.config import Config
-from thinwire.app.data.rules import switches
 from thinwire.app.tasks.pretrained.facts import load_facts
-from thinwire.models._transformers_internals import get_attention
-from thinwire.models.flattening.trial import Flattening, try_flattening
-
-#: The only models that flatten texts in stored runs with earlier data rules. This list never grows.
-_FLATTENED_BY_NAME = frozenset(
-    (
-        *("llama", "mistral", "qwen2", "qwen3", "smollm3", "phi", "phi3", "olmo2", "gpt2"),
-        *("gpt_neox", "gemma2", "gemma3_text", "granite", "glm4", "mixtral", "qwen2_moe"),
-        *("qwen3_moe", "olmoe", "granitemoe", "deepseek_v3", "gemma3", "gemma4", "mistral3"),
-    )
-)
+from thinwire.models.flattening.trial import Flattening
 
 
 def choose_flattening(stage: Any, config: Config, context: int, is_traced: bool) -> Flattening:
     """Return how the stages of a run's causal model flatten texts of up to ``context`` tokens."""
     hf_config = stage.model_config
-    is_tried = switches(config.data.rules).flattens_by_trial
-    is_allowed = is_tried or hf_config.model_type in _FLATTENED_BY_NAME
-    if not (is_allowed and stage.model_part.can_flatten):
+    if not (stage.model_part.can_flatten):
         return Flattening()
     flattening = load_facts(config).flattening
-    if is_tried and flattening.packs and not switches(config.data.rules).flattens_despite_routers:
-        flattening = try_flattening(stage.whole_class, hf_config, with_router_loss=True)
     if flattening.mixers and config.train.compile is not None:
         return Flattening(obstacle="its recurrent layers can't be compiled for flattened texts")
-    if not is_tried:
-        # These runs keep their micro-batches, and the order of their sums.
-        is_fused = get_attention(hf_config.get_text_config()) == "sdpa"
-        flattening = flattening._replace(
-            shares_prefixes=flattening.shares_prefixes and is_fused and stage.routers is None,
-            splits_packed_rows=not is_traced and config.has_own_widths,
-            splits_windows=False,
-        )
     if flattening.shares_prefixes and _switches_frequencies(hf_config, context):
         obstacle = "the model's rotary embedding depends on the length of the whole text"
         return flattening._replace(shares_prefixes=False, obstacle=obstacle)

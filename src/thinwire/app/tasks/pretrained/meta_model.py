@@ -16,7 +16,6 @@ from thinwire.app.config.config import (
     ConfigError,
 )
 from thinwire.app.config.model_kind import read_model_json
-from thinwire.app.data.rules import switches
 from thinwire.app.tasks.base import (
     NO_LIMIT,
 )
@@ -59,7 +58,7 @@ def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | No
         hf_config = load_config(source, **changes)
     text = hf_config.get_text_config()
     is_classifier = KINDS[config.model.kind] == CLASSIFIER
-    needs_pad = is_classifier and switches(config.data.rules).pools_by_pad_token
+    needs_pad = is_classifier
     if needs_pad and getattr(text, "pad_token_id", 0) in (None, -1):
         # A decoder finds the end of a text by this token.
         vocab_size = getattr(text, "vocab_size", None)
@@ -104,14 +103,11 @@ def build_meta_model(config: Config, classes: Sequence[str] = (), example: Any =
         model = build_skeleton(source, auto_class, hf_config, dtype)
         guard_kernels(model)
         find_adapter(model, example)
-        if switches(config.data.rules).keeps_mxfp4:
-            # An adapter can be exported when its base is gone.
-            mark_mxfp4(model, Files(source if read_model_json(source) else config.model.files))
+        # An adapter can be exported when its base is gone.
+        mark_mxfp4(model, Files(source if read_model_json(source) else config.model.files))
     prefer_fused_kernels()
-    if switches(config.data.rules).has_cpu_attention:
-        allow_cpu_kernel(model)
-    if switches(config.data.rules).fuses_attention_sinks:
-        fuse_attention_with_sinks(model)
+    allow_cpu_kernel(model)
+    fuse_attention_with_sinks(model)
     return model
 
 
@@ -120,7 +116,7 @@ def choose_auto_class(config: Config, hf_config: Any) -> Any:
     import transformers
 
     is_multimodal = KINDS[config.model.kind] == CAUSAL and has_vision_tower(hf_config)
-    if is_multimodal and switches(config.data.rules).handles_multimodal_models:
+    if is_multimodal:
         return transformers.AutoModelForImageTextToText  # the checkpoint's own class
     return getattr(transformers, _AUTO_CLASSES[config.model.kind][0])
 
@@ -163,9 +159,8 @@ def untie_head(model: Any, config: Config) -> None:
 
     If the checkpoint is gone, the configuration in the run folder decides.
     """
-    if switches(config.data.rules).unties_stored_head:
-        with contextlib.suppress(OSError, ValueError):  # which loading the weights reports
-            untie_as_stored(model, Files(config.model.source))
+    with contextlib.suppress(OSError, ValueError):  # which loading the weights reports
+        untie_as_stored(model, Files(config.model.source))
 
 
 @contextlib.contextmanager

@@ -11,7 +11,6 @@ from thinwire.app.config.config import DataConfig
 from thinwire.app.data import leaks
 from thinwire.app.data.record import Record, RecordList
 from thinwire.app.data.records import Records
-from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords
 from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks.batches import Pool, spaced_indices
@@ -72,11 +71,10 @@ def mix_datasets(
             validation += dataset.validation or ()
     left_out = [item for dataset in sets.values() for item in dataset.left_out]
     test = RecordList(record for dataset in sets.values() for record in dataset.test or ())
-    if switches(data.rules).removes_leaks:
-        for path, records in training.items():
-            cleaned = RecordList(records)
-            training[path] = cleaned
-            left_out += leaks.remove_held_out(cleaned, [validation, test], data.rules) or []
+    for path, records in training.items():
+        cleaned = RecordList(records)
+        training[path] = cleaned
+        left_out += leaks.remove_held_out(cleaned, [validation, test]) or []
     if not (data.pinned or data.mixes_unevenly or data.validation_path):
         left_out += _remove_held_out_images(training, validation)
     samples = {path: count_samples(records) for path, records in training.items()}

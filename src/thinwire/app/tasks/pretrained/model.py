@@ -23,7 +23,6 @@ from thinwire.app.config.config import (
     ConfigError,
     LoraConfig,
 )
-from thinwire.app.data.rules import switches
 from thinwire.app.runs.stored_settings import is_kept
 from thinwire.app.tasks import cuts
 from thinwire.app.tasks.base import (
@@ -74,7 +73,7 @@ from thinwire.utils.units import bytes_text
 def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
     """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
     form = config.model.dtype if config.model.dtype in QUANTIZED else None
-    return form, switches(config.data.rules).quantizes_experts, config.has_bf16_vocab
+    return form, True, config.has_bf16_vocab
 
 
 def _has_checkpointing(config: Config) -> bool:
@@ -95,10 +94,10 @@ def _checkpoint_activations(model: Any, config: Config) -> None:
 def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
     """Return the result of ``add_adapters``, with leaner layers and the rows of ``lora.tokens``."""
     peft_model, lora = add_adapters(model, config, adds_new_layers), config.lora
-    if lora.rank is not None and switches(config.data.rules).mixes_lora_precision:
+    if lora.rank is not None:
         from thinwire.models.lora import cast_small_matrices, keep_masters  # which needs PEFT
 
-        cast_small_matrices(model, switches(config.data.rules).rounds_lora_once)
+        cast_small_matrices(model)
         keep_masters(model)
     with blame(f"--lora.tokens {lora.tokens}", ValueError):
         if lora.tokens is not None:
@@ -111,8 +110,7 @@ def _splits_per_layer_embeddings(config: Config) -> bool:
     # Without adapters, a checkpoint has the whole table under one name.
     is_possible = config.lora.rank is not None and config.num_stages > 1
     # Stages repeat the layers beside the table, whose adapters would diverge in local steps.
-    is_possible = is_possible and not is_averaging_weights(config)
-    return is_possible and switches(config.data.rules).splits_per_layer_embeddings
+    return is_possible and not is_averaging_weights(config)
 
 
 def _add_neftune_noise(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
@@ -227,7 +225,7 @@ class Pretrained(Model):
     def _add_router_loss(self) -> None:
         """Add the load-balancing loss of a mixture of experts, unless the run began without it."""
         config = self.config
-        if KINDS[config.model.kind] != CAUSAL or not switches(config.data.rules).adds_router_loss:
+        if KINDS[config.model.kind] != CAUSAL:
             return
         try:
             for stage in self.stages:
@@ -385,9 +383,7 @@ class Pretrained(Model):
     @functools.cached_property
     def _narrows_tables(self) -> bool:
         """Whether all frozen tables of tokens are held in bfloat16, as they are stored."""
-        may_narrow = (
-            self.config.has_bf16_vocab and switches(self.config.data.rules).keeps_table_dtype
-        )
+        may_narrow = self.config.has_bf16_vocab
         return may_narrow and is_stored_in_bf16(load_config(self.config.model.files))
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
@@ -433,13 +429,13 @@ class Pretrained(Model):
                 stage.tokens_per_pass = config.pipeline.microbatch_tokens or MICROBATCH_TOKENS
         is_last = last.stage_index == config.num_stages - 1
         is_causal = KINDS[config.model.kind] == CAUSAL
-        if is_last and is_causal and switches(config.data.rules).chunks_head:
+        if is_last and is_causal:
             try:
                 last.chunk_head()
             except ValueError as error:
                 print(f"note: {error}, so all logits are held in memory", file=sys.stderr)
             else:
-                last.chunked_head.evaluates_wide = switches(config.data.rules).widens_logits
+                last.chunked_head.evaluates_wide = True
 
     def meta_input(self, rows: int) -> Tensor:
         return torch.empty(rows, self.context, dtype=torch.int64, device="meta")

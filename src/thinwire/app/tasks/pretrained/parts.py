@@ -15,7 +15,6 @@ from torch import Tensor
 
 from thinwire.app.config.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
 from thinwire.app.data.record import Record
-from thinwire.app.data.rules import switches
 from thinwire.app.tasks.base import IGNORED
 from thinwire.app.tasks.batches import Pool, spaced_indices
 from thinwire.app.tasks.pretrained.chats.rows import describe_turns
@@ -222,9 +221,7 @@ class SplitBuilder:
 
     def pack_split(self, split: TextSplit, whole: bool = False) -> TextSplit:
         """Return a split with its ``spans``, if it has any; ``whole`` is as in ``Texts``."""
-        if not (
-            whole or (self.packed and switches(self.config.data.reading_rules).keeps_texts_apart)
-        ):
+        if not (whole or (self.packed)):
             return split
         spans = torch.stack(pack_sample_bounds(split.tokens, self.context), dim=1)
         return dataclasses.replace(split, spans=spans)
@@ -293,9 +290,7 @@ class SplitBuilder:
     def _choose_policy(self, record: Record) -> str | None:
         """Return the value of ``data.long_texts`` for a record; None cuts it by default."""
         data = self.config.data
-        is_document = (
-            isinstance(record.content, str) and switches(data.reading_rules).splits_documents
-        )
+        is_document = isinstance(record.content, str)
         if record.images and (self.packed or data.long_texts == "split"):
             # A later piece would be trained without the image.
             return "drop" if data.long_texts == "drop" else "truncate"
@@ -310,9 +305,6 @@ class SplitBuilder:
         policies = [*map(self._choose_policy, records)]
         cut_sizes = [0 if policy else size for policy, size in zip(policies, sizes, strict=True)]
         self._record_truncated(records, cut_sizes)
-        if None in policies and not switches(self.config.data.reading_rules).cuts_to_context:
-            # The samples of these runs keep one more token, as a target.
-            return TextSplit(tokens, places=compress_locations(records))
         # Packing leaves out the samples without a target, and splits what needs no BOS.
         is_left_to_packing = self.packed and self.config.data.long_texts in (None, "split")
         pieces = []

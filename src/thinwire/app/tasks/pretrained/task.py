@@ -11,11 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.app.data.rules import switches
 from thinwire.app.runs.stored_settings import is_kept
 from thinwire.app.tasks.base import IGNORED, Data, GenerationSetup, Model, Task, read_files_or_copy
 from thinwire.app.tasks.limits import count_needed_samples, sample_limits
-from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
     import thinwire as tw
@@ -137,7 +135,7 @@ class CausalTask(Task):
         hf_config = load_hf_config(config)
         classes = self.model_classes(config, hf_config)
         pad_id = None
-        if facts.pools_last_token and switches(config.data.rules).pools_by_pad_token:
+        if facts.pools_last_token:
             pad_id = hf_config.get_text_config().pad_token_id
         sizes = facts.positions, classes, facts.vocab_size
         return load_texts(config, *sizes, cache_dir, pad_id, tokenizer, dataset)
@@ -190,17 +188,10 @@ class CausalTask(Task):
         return sample_file.from_bytes(message)
 
     def check_sample_count(self, config: Config, data: Data, count: int, microbatches: int) -> None:
-        keeps_last = switches(config.data.rules).keeps_last_samples
-        if keeps_last and not count:
+        if not count:
             raise ConfigError(
                 f"{data.source} has no sample left to train on; give more text, or lower "
                 "--data.validation or --parallel.data"
-            )
-        if not keeps_last and count < microbatches:
-            raise ConfigError(
-                f"{data.source}: {counted(count, 'sample')} to train on, fewer than the "
-                f"{microbatches} micro-batches of a step; give more text, or lower "
-                "--model.context or --pipeline.microbatches"
             )
 
     def build_splits(self, config: Config, data: Data) -> Splits:
@@ -212,7 +203,6 @@ class CausalTask(Task):
 
         assert isinstance(data, Texts)
         packs = not data.classes and config.data.pack
-        separate = switches(config.data.reading_rules).keeps_texts_apart
 
         def build_samples(split: TextSplit | StoredSplit, limit: int | None) -> Samples:
             if isinstance(split, StoredSplit):
@@ -221,14 +211,14 @@ class CausalTask(Task):
             spans = None
             if split.spans is not None:
                 spans = split.spans[:, 0], split.spans[:, 1]
-            elif data.whole or (packs and separate):
+            elif data.whole or (packs):
                 spans = pack_sample_bounds(tokens, data.context)
             elif packs:
                 return ChunkSamples(tokens.ids, data.context, limit, tokens.loss_mask)
             if split.order is not None:  # The file may have more samples than this run takes.
                 limit = count_needed_samples(config)
             return TextSamples(
-                tokens, data.context, data.pad, split.labels, limit, spans, separate, split.order
+                tokens, data.context, data.pad, split.labels, limit, spans, True, split.order
             )
 
         return self.map_splits(config, data, build_samples)

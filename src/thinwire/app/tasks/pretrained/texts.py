@@ -20,7 +20,6 @@ from thinwire.app.data.conversations import ASSISTANT, is_pair
 from thinwire.app.data.record import Record, RecordList
 from thinwire.app.data.records import Records
 from thinwire.app.data.rows import Field
-from thinwire.app.data.rules import switches
 from thinwire.app.data.table import LeftOut, count_causes
 from thinwire.app.runs import held_out
 from thinwire.app.tasks import reading
@@ -226,14 +225,14 @@ def _build_texts(
     data = config.data
     tokenizer = builder.tokenizer
     asking = choose_asking(config, select_inspected(config, tokenizer, dataset.train), tokenizer)
-    whole = builder.packed and switches(data.reading_rules).packs_whole_chats
+    whole = builder.packed
     whole = whole and not dataset.train.are_texts
     earlier = EarlierRuns.find(config)
     train, validation = split_records(builder, dataset, earlier, not builder.packed or whole)
     leaked: list[LeftOut] = []
-    if dataset.validation is None and validation and switches(data.rules).finds_leaked_chats:
+    if dataset.validation is None and validation:
         train = RecordList(train)  # A stored run may hold out a chat without its family.
-        leaked = leaks.remove_held_out(train, [RecordList(validation)], data.rules) or []
+        leaked = leaks.remove_held_out(train, [RecordList(validation)]) or []
 
     # The training split goes last, since it may take minutes, and an error here would waste them.
     val_split = TextSplit(tokens_from_lists([]))
@@ -246,9 +245,8 @@ def _build_texts(
         assert isinstance(train_split, TextSplit)
         val_split = train_split  # All records are only scored, unless the tail is split off.
         if validation is None:
-            separate = switches(data.reading_rules).keeps_texts_apart
             fraction = data.held_out
-            train_split, val_split = hold_out_tail(val_split, fraction, separate, tokenizer.bos_id)
+            train_split, val_split = hold_out_tail(val_split, fraction, True, tokenizer.bos_id)
             shares = describe_shares(count_targets_by_file(train_split), "tokens", data.is_whole)
             training = dataclasses.replace(training, notes=shares)
 
@@ -562,7 +560,7 @@ def resolve_context(config: Config, limit: int, packed: bool) -> int:
         )
     if config.data.is_whole and not packed:  # The run's context was chosen for its own texts.
         return min(limit, max(asked, _UNLIMITED_CONTEXT))
-    if limit == NO_LIMIT and switches(config.data.rules).bounds_unlimited_context:
+    if limit == NO_LIMIT:
         limit = _UNLIMITED_CONTEXT
     return asked or (min(limit, _PACKED_CONTEXT) if packed else limit)
 

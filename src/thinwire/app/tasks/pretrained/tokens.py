@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.app.config import chat_template
-from thinwire.app.config.config import RULES, Config, ConfigError
+from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.data.conversations import (
     ASSISTANT,
@@ -26,7 +26,6 @@ from thinwire.app.data.conversations import (
 from thinwire.app.data.message_parts import REASONING
 from thinwire.app.data.record import Record
 from thinwire.app.data.rows import Field
-from thinwire.app.data.rules import switches
 from thinwire.app.runs.adapter_config import read_template
 from thinwire.app.runs.chat_setup import read_stop_tokens
 from thinwire.app.runs.stored_run import StoredRun
@@ -82,7 +81,6 @@ class Tokenizer:
     Args:
         source: The model's folder or id.
         template: The value of ``data.chat_template``, which replaces the model's chat template.
-        rules: The value of ``data.rules``. Runs that began with 1 or 2 keep their tokens.
         date: The value of ``data.date``; today by default.
         arguments: The value of ``data.chat_template_kwargs``.
         thinking: The value of ``data.thinking``; each chat decides by default.
@@ -97,7 +95,6 @@ class Tokenizer:
         self,
         source: str,
         template: str | None = None,
-        rules: int = RULES,
         date: str | None = None,
         *,
         arguments: str | None = None,
@@ -111,22 +108,18 @@ class Tokenizer:
         self._given_arguments = chat_template.parse_arguments(arguments)
         #: The defaults of the template that a run has kept, which go before its settings.
         self.trained_arguments: dict[str, Any] = {}
-        self._switches = switches(rules)
-        if thinking is not None and not self._switches.follows_thinking:
-            raise ConfigError(f"--data.rules {rules} has no --data.thinking; leave one of them out")
         self.eos_id: int | None = self.hf.eos_token_id
         #: Whether answers are written by the rule of ``chats.turns``.
-        self.writes_turns = self._switches.writes_turns and turns == "each"
+        self.writes_turns = turns == "each"
         self._writer = ChatWriter(self.hf, functools.cache(get_repeat_cost))
         self._cache: dict[tuple[Any, ...], Row] | None = None
         self._skips_offsets = False
         #: The images that chats may have, after ``use_images``.
         self.images: ImageSet | None = None
         self._image_writer: ImageWriter | None = None
-        self._is_legacy = not switches(rules).fits_chat_template
         #: Whether the tokenizer itself puts a BOS token before each text.
         self.adds_bos: bool = self.hf("")["input_ids"][:1] == [self.hf.bos_token_id]
-        may_repeat = self.adds_bos and switches(rules).begins_once
+        may_repeat = self.adds_bos
         self._double_bos = [self.hf.bos_token_id] * 2 if may_repeat else None
         try:
             self._day = datetime.date.fromisoformat(date) if date else datetime.date.today()
@@ -137,7 +130,7 @@ class Tokenizer:
             self.hf.chat_template = chat_template.read(template)
             with blame("--data.chat-template", TemplateError):
                 self.get_template(self._given_arguments).validate()
-        elif not self.hf.chat_template and not self._is_legacy:
+        elif not self.hf.chat_template:
             with contextlib.suppress(HubError):  # most models have none, and need no hub for that
                 if (file := Files(source).find(_PROCESSOR_TEMPLATE)) is not None:
                     self.hf.chat_template = chat_template.read_file(file, "--model.path")
@@ -164,7 +157,7 @@ class Tokenizer:
         """
         kept = config.model.kept or StoredRun(folder).kept_files
         source = kept or config.model.source
-        if kept and switches(config.data.rules).follows_thinking:
+        if kept:
             # The kept template has the trained defaults, which ``data.chat_template`` lacks.
             tokenizer = cls._of_source(source, config, None)
             tokenizer.trained_arguments = read_defaults(tokenizer.hf.chat_template)
@@ -180,7 +173,6 @@ class Tokenizer:
         return cls(
             source,
             template,
-            data.reading_rules,
             data.date,
             arguments=data.chat_template_kwargs,
             thinking=data.thinking,
@@ -218,7 +210,7 @@ class Tokenizer:
     def thinking(self) -> Thinking | None:
         """What the template knows of thinking; None if the run's rules do not follow that."""
         template = self.hf.chat_template
-        if not template or not self._switches.follows_thinking:
+        if not template:
             return None
         source = template if isinstance(template, str) else "\n".join(template.values())
         return Thinking(source, self.get_template)
@@ -256,11 +248,8 @@ class Tokenizer:
         return ChatTemplate(
             self.hf,
             tools,
-            self._is_legacy,
-            self._switches.aliases_reasoning,
             self._day,
             arguments=json.loads(arguments),
-            follows_prompt=self._switches.follows_thinking,
             images=self._image_writer,
             controls=self._controls,
         )
@@ -269,7 +258,7 @@ class Tokenizer:
     def _controls(self) -> ControlTokens | None:
         if not (self.hf.chat_template and self.hf.is_fast):
             return None
-        turn_tags = ChatTemplate(self.hf, False, self._is_legacy).find_turn_tags()
+        turn_tags = ChatTemplate(self.hf, False).find_turn_tags()
         if turn_tags is None:
             return None
         return ControlTokens(self.hf, turn_tags, read_stop_tokens(self.source))
@@ -376,7 +365,7 @@ class Tokenizer:
     def bos_id(self) -> int | None:
         """The first token of each plain text, if the tokenizer or the template writes BOS."""
         bos: int | None = self.hf.bos_token_id
-        if bos is None or not self._switches.splits_documents:
+        if bos is None:
             return None
         if self.adds_bos:
             return bos
@@ -434,7 +423,7 @@ class Tokenizer:
             changed = [{key: x for key, x in m.items() if key != "weight"} for m in changed]
             record = dataclasses.replace(record, content=[*changed])
         message = changed[field.place] = dict(changed[field.place])
-        if field.key in REASONING and self._switches.aliases_reasoning:
+        if field.key in REASONING:
             # The data may have the same thought under several names.
             changed[field.place] = {key: x for key, x in message.items() if key not in REASONING}
         else:
@@ -471,7 +460,7 @@ class Tokenizer:
         for record in records:
             if isinstance(record.content, str):
                 ids = next(plain)
-                if not (record.unfinished and self._switches.splits_documents):
+                if not (record.unfinished):
                     ids = self._append_eos(ids)
                 rows.append(Row(ids, [True] * len(ids)))
             elif self.writes_turns and self.uses_template(record, loss):
@@ -667,40 +656,10 @@ class Tokenizer:
         with self._naming_errors(record):
             template, messages = self._prepare_chat(record, record.content)
             template.check_inputs(messages)
-            if loss == ASSISTANT and not self._is_legacy:
-                return template.tokenize_with_mask(messages)
             if loss == ASSISTANT:
-                return self._encode_legacy_chat(record, template.render_checked(messages))
+                return template.tokenize_with_mask(messages)
             ids = template.tokenize(messages)
         return ids, [True] * len(ids)
-
-    def _encode_legacy_chat(self, record: Record, text: str) -> tuple[list[int], list[bool]]:
-        """Return the tokens of a conversation, and which are the assistant's by rules 1 and 2."""
-        encoded = self.hf(
-            text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
-        )
-        spans = []
-        for index, message in enumerate(record.content):
-            if is_learned(message):
-                first = self._rendered_length(record, text, index, True)
-                spans.append((first, self._rendered_length(record, text, index + 1, False)))
-        offsets = encoded["offset_mapping"]
-        mask = [any(first <= start < stop for first, stop in spans) for start, _ in offsets]
-        return encoded["input_ids"], mask
-
-    def _rendered_length(self, record: Record, text: str, count: int, prompt: bool) -> int:
-        """Return how many characters of ``text`` the first ``count`` messages take.
-
-        With ``prompt``, the generation prompt of the next message counts too.
-        """
-        prefix = self.render_chat(record, list(record.content)[:count], prompt) if count else ""
-        if not text.startswith(prefix):
-            raise ConfigError(
-                f"{record.where}: the chat template writes earlier messages in another way once "
-                "others follow, so the assistant's answers can't be found; leave out "
-                "--data.loss assistant, or split the conversation"
-            )
-        return len(prefix)
 
 
 def _is_two_texts(record: Record) -> bool:

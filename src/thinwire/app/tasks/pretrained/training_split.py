@@ -12,7 +12,6 @@ import numpy as np
 from thinwire.app.config.config import CAUSAL, KINDS
 from thinwire.app.data.record import Record
 from thinwire.app.data.records import Records
-from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords, hash_records
 from thinwire.app.data.unusable import Faults, Tried
 from thinwire.app.tasks.pretrained.earlier_runs import hash_trained
@@ -85,7 +84,7 @@ def _build_large(
     """Return the split of records on disk; None if they have to be tokenized as small data are."""
     config = builder.config
     data = config.data
-    is_causal = KINDS[config.model.kind] == CAUSAL and switches(data.rules).keeps_texts_apart
+    is_causal = KINDS[config.model.kind] == CAUSAL
     if is_causal and not (data.estimate_lengths or data.is_whole):
         large = tokenize_stored(builder, dataset, scratch)
         notes = [*large.notes, *_describe_shares(builder, large.targets, "tokens")]

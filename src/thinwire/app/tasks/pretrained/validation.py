@@ -16,7 +16,6 @@ from thinwire.app.config.config import CAUSAL, KINDS, ConfigError, DataConfig
 from thinwire.app.data import leaks
 from thinwire.app.data.record import Record, RecordList
 from thinwire.app.data.records import Records
-from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords, hash_records
 from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks.pretrained.documents import hold_out_ends
@@ -219,7 +218,7 @@ def split_records(
         )
     is_causal = KINDS[builder.config.model.kind] == CAUSAL and not builder.config.train.dpo
     is_alone = len(train) == 1 and not is_by_text
-    if is_causal and switches(data.rules).splits_documents and not is_alone:
+    if is_causal and not is_alone:
         heads, tails, others = hold_out_ends(train, data.held_out)
         if tails:
             whole = {id(record) for record in (*heads, *others)}

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from thinwire.app.config.config import RULES, ConfigError
+from thinwire.app.config.config import ConfigError
 from thinwire.app.data import arrays
 from thinwire.app.data.images import pictures
 from thinwire.app.tasks.vision import folder
@@ -18,9 +18,7 @@ def read_images(
     path: str,
     size: int | None,
     validation: str | None = None,
-    legacy: bool = False,
     label: str | None = None,
-    rules: int = RULES,
 ) -> RawImages:
     """Read the images of ``path``. Raises a one-line ConfigError if they can't be read.
 
@@ -28,9 +26,7 @@ def read_images(
         path: The value of ``data.path``.
         size: The size to which image files are resized, since they may have any size.
         validation: The path of other images to validate on.
-        legacy: Whether to read as the first release did, for its runs.
         label: The column with the classes, if a table has them.
-        rules: The value of ``data.rules``.
     """
     root = Path(path)
     with wrap_data_errors(root):
@@ -41,10 +37,10 @@ def read_images(
                 f"--data.validation {validation}: the images in {path} can only be validated on a "
                 "held-out fraction, such as 0.05"
             )
-        if listing := pictures.find(path, legacy, label, rules):
+        if listing := pictures.find(path, label):
             if validation is not None:
-                listing = pictures.add_validation(listing, validation, label, rules)
-            return folder.decode_images(root, listing, size, legacy)
+                listing = pictures.add_validation(listing, validation, label)
+            return folder.decode_images(root, listing, size)
     raise ConfigError(
         f"--data.path: no images in {path}: it has neither IDX files, as "
         "train-images-idx3-ubyte.gz, nor CIFAR's, as data_batch_1.bin, nor a folder for each class"

@@ -29,16 +29,14 @@ _GRAY = ("1", "L", "LA", "I;16", "I;16B", "I;16L", "I;16N", "I")  # of Pillow; o
 _MAX_PIXELS = 1 << 26  # of an image; a small file may claim any number
 
 
-def decode_images(
-    path: Path, listing: Pictures, size: int | None, legacy: bool = False
-) -> RawImages:
+def decode_images(path: Path, listing: Pictures, size: int | None) -> RawImages:
     """Read the pixels of ``listing``, resized to ``size`` pixels a side if that is given.
 
     Resizing keeps the aspect ratio: the centre of the image is cropped and then scaled bilinearly.
     With ``legacy``, transparency is ignored, as in the first release. Raises a one-line
     ConfigError.
     """
-    reader = _ImageReader(size, legacy)
+    reader = _ImageReader(size)
     splits = listing.parts
     gray = True
     for split in splits.values():
@@ -75,8 +73,8 @@ def decode_images(
 class _ImageReader:
     """Reads images with Pillow in one size. Images of more than 8 bits share one scale."""
 
-    def __init__(self, size: int | None, legacy: bool) -> None:
-        self._size, self._legacy = size, legacy
+    def __init__(self, size: int | None) -> None:
+        self._size = size
         self._max_value = 0  # of the values of images that have more than 8 bits
         self.shape = (0, 0) if size is None else (size, size)
 
@@ -118,7 +116,7 @@ class _ImageReader:
             with file.open() as stream, open_image(stream) as image, warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 image = self._to_8_bit(operations.exif_transpose(image))
-                image = image if self._legacy else composite_on_white(image)
+                image = composite_on_white(image)
                 image = image.convert("L" if gray else "RGB")
         except Exception as error:  # noqa: BLE001  Pillow raises many kinds for junk
             raise _damaged_image_error(file, error) from None

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from thinwire.app.config.config import ConfigError, DataConfig
-from thinwire.app.data.rules import switches
 from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks import batches
 from thinwire.app.tasks.base import IGNORED, Data
@@ -160,10 +159,7 @@ def load_images(config: DataConfig) -> Images:
     """Read and split images; raises ConfigError where they can't be read or are too few."""
     assert config.path is not None
     val_path = config.validation_path
-    legacy = not switches(config.reading_rules).finds_image_layouts
-    raw = files.read_images(
-        config.path, config.size, val_path, legacy, config.label, config.reading_rules
-    )
+    raw = files.read_images(config.path, config.size, val_path, config.label)
     if raw.classes < 2:
         raise ConfigError(
             f"--data.path: {config.path} has one class only; there is nothing to learn"

@@ -47,8 +47,6 @@ class ChatRenderer:
         tokenizer: Any,
         *,
         with_tools: bool,
-        keep_format: bool,
-        alias_reasoning: bool,
         day: datetime.date | None,
         arguments: Mapping[str, Any],
         images: ImageWriter | None,
@@ -56,8 +54,6 @@ class ChatRenderer:
     ) -> None:
         self._tokenizer = tokenizer
         self._tools = [{"type": "function", "function": FUNCTION}] if with_tools else None
-        self._keep_format = keep_format
-        self._alias_reasoning = alias_reasoning
         self._day = day
         self._arguments = arguments
         self._images = images
@@ -128,7 +124,7 @@ class ChatRenderer:
         )
         if any(map(_has_system_tools, chat)) and self._takes_tools_as_text:
             chat = [*map(_tools_to_json, chat)]
-        for message in chat if self._alias_reasoning else ():
+        for message in chat:
             if thought := next(filter(None, map(message.get, REASONING)), None):
                 message |= dict.fromkeys(REASONING, thought)
         if self._images is not None and has_images(messages):
@@ -166,7 +162,7 @@ class ChatRenderer:
         """Whether the template fails on a system message's tools unless they are a text."""
         tools = [{"type": "function", "function": FUNCTION}]
         system = make_message(SYSTEM, NEXT) | {"tools": tools}
-        if self._keep_format or self._try_template(system, ASKED):
+        if self._try_template(system, ASKED):
             return False
         return NAME in self._try_template(_tools_to_json(system), ASKED)
 
@@ -177,8 +173,6 @@ class ChatRenderer:
         def is_rendered(word: str, *chat: Message) -> bool:
             return word in self._try_template(*chat)
 
-        if self._keep_format:
-            return dict
         if not is_rendered(QUESTION, ASKED) and is_rendered(QUESTION, _content_to_parts(ASKED)):
             return _content_to_parts
         json_call = _arguments_to_json(CALLED)

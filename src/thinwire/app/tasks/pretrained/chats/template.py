@@ -88,12 +88,8 @@ class ChatTemplate:
     Args:
         tokenizer: A tokenizer of the transformers library that has a template.
         with_tools: Whether the chats name tools, for which a tokenizer may have another template.
-        keep_format: Whether messages are not converted to the form that the template expects.
-        alias_reasoning: Whether a message's reasoning is given under each of its usual names.
         day: The date that the template writes instead of today's.
         arguments: Further arguments of the template, such as ``enable_thinking``.
-        follows_prompt: Whether an answer goes on with a thought that the generation prompt opens,
-            and has its reasoning even if the template does not write that.
         images: Writes the images of chats.
         controls: The tokens that the texts of messages must not become.
     """
@@ -102,20 +98,15 @@ class ChatTemplate:
         self,
         tokenizer: Any,
         with_tools: bool,
-        keep_format: bool,
-        alias_reasoning: bool = False,
         day: datetime.date | None = None,
         *,
         arguments: Mapping[str, Any] | None = None,
-        follows_prompt: bool = False,
         images: ImageWriter | None = None,
         controls: ControlTokens | None = None,
     ) -> None:
         self._renderer = ChatRenderer(
             tokenizer,
             with_tools=with_tools,
-            keep_format=keep_format,
-            alias_reasoning=alias_reasoning,
             day=day,
             arguments=arguments or {},
             images=images,
@@ -124,7 +115,6 @@ class ChatTemplate:
         self._tokenizer = tokenizer
         self._eos = tokenizer.eos_token or ""
         self._with_tools = with_tools
-        self._follows_prompt = follows_prompt
         self._images = images
         self._prompt = functools.cache(self._probe_answer_prefix)
         self._ending = functools.cache(self._probe_answer_suffix)
@@ -385,8 +375,6 @@ class ChatTemplate:
 
     def _miswrites_thoughts(self, messages: Sequence[Message]) -> bool:
         """Return whether a finished chat lacks a thought that the model generates, or is given."""
-        if not self._follows_prompt:
-            return False
         if self._lacks_prefill:
             return True
         if self.writes_reasoning or self.thought_marks is None:
@@ -414,8 +402,6 @@ class ChatTemplate:
 
         GPT-2's tokenizer has one token for two line breaks only at the end of a text.
         """
-        if not self._follows_prompt:
-            return False
         try:
             prompt = self.render([ASKED], prompt=True)
         except TemplateError:
@@ -479,8 +465,7 @@ class ChatTemplate:
                 if edits and len(indices) == 1:
                     is_last = index > last_question
                     body = self._restore_thought(body, messages[index], prompt, is_last)
-                    if self._follows_prompt:
-                        body = self._follow_prompt(body, messages[index], prompt.thought, is_last)
+                    body = self._follow_prompt(body, messages[index], prompt.thought, is_last)
                 if edits and after is None:
                     body = self._append_stop_tag(body, messages[-1])
                 start = len(header) + _prefilled_length(body, prompt.thought)

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.app.config.config import CAUSAL, KINDS, MICROBATCH_TOKENS, QUANTIZED, SEQ2SEQ, Config
-from thinwire.app.data.rules import switches
 from thinwire.app.tasks.base import ActivationBytes, MicrobatchSpec
 from thinwire.app.tasks.pretrained.adapters import block_prefix, is_expert_stack
 from thinwire.models.attention_kernels import MATH, find_kernel, get_heads
@@ -338,13 +337,13 @@ def _logits_memory_bytes(
 ) -> float:
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):
         return 0
-    if KINDS[config.model.kind] == SEQ2SEQ or not switches(config.data.rules).chunks_head:
+    if KINDS[config.model.kind] == SEQ2SEQ:
         return _COPIES_OF_LOGITS * 4 * num_logits
     head = stage.get_output_embeddings() or nn.Identity()
     learned = sum(p.nbytes for p in head.parameters() if p.requires_grad)
     is_plain = not load.is_mixed and config.model.dtype != "bfloat16"  # so that nothing is cast
     copies = 2  # the gradient of a chunk, and the sum over the chunks
-    if config.model.dtype == "bfloat16" and switches(config.data.rules).mixes_lora_precision:
+    if config.model.dtype == "bfloat16":
         copies += 1  # The master weights are cast to bfloat16, and that copy gets a gradient too.
     chunk_logits = min(load.trained * num_logits, LOGITS_A_CHUNK)
     # An accelerator widens a head in bfloat16 a slice at a time, unless it computes in that dtype.

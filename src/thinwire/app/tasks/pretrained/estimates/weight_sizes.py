@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from torch import nn
 
 from thinwire.app.config.config import QUANTIZED, Config
-from thinwire.app.data.rules import switches
 from thinwire.models.columns import take_part, whole_name
 from thinwire.models.experts import choose_form, find_quantizable_experts
 from thinwire.models.narrow import vocabulary_matrices
@@ -25,8 +24,7 @@ class WeightSizes:
         form = config.model.dtype
         self._sizes = {name: float(x.nbytes) for name, x in tensors.items()}
         if form in QUANTIZED:
-            with_experts = switches(config.data.rules).quantizes_experts
-            experts = find_quantizable_experts(model) if with_experts else set()
+            experts = find_quantizable_experts(model)
             for name in find_quantizable(model) | experts:
                 parts = empty_parts(tensors[name].shape, choose_form(model, name, form))
                 self._sizes[name] = sum(x.nbytes for x in parts.values())
