@@ -21,6 +21,7 @@ from thinwire.app.export.export import open_weights
 from thinwire.app.export.pretrained import export_gguf
 from thinwire.app.runs.inference_settings import load_to_evaluate
 from thinwire.app.runs.result import find_shards
+from thinwire.app.runs.stored_run import StoredRun
 
 #: The first is the export that ``finetune`` suggests.
 MERGES = [("held", "q8_0"), ("held", "q4_0"), ("original", "q4_0")]
@@ -36,7 +37,7 @@ def ask_run(run: Path, facts: Path) -> list[bool]:
 
 def export(run: Path, out: Path, form: str, dtype: str, base: str = "original") -> Path:
     """Write a GGUF file. With the ``base`` "alone", the adapter is zero."""
-    weights = dict(open_weights(find_shards(run)))
+    weights = dict(open_weights(StoredRun(run).read_config(), find_shards(run)))
     if base == "alone":
         weights = {name: 0 * tensor for name, tensor in weights.items()}
     out.mkdir()

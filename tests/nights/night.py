@@ -30,7 +30,7 @@ from thinwire.app.launch.coordinator.phases import Ended, Gathering, Paused
 from thinwire.app.launch.failures import MAX_RESTARTS, Failure
 from thinwire.app.planning.arrange.rearranging import Rearranging, read_first_request
 from thinwire.app.planning.resolve.device import Description
-from thinwire.app.runs import metrics, result
+from thinwire.app.runs import metrics, migration, result
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import ConfigError
@@ -126,7 +126,7 @@ class Command(Environment):
             return 0
         (folder / "summary.json").unlink(missing_ok=True)
         given = Given() if resume else night.given
-        stored = spelling.read_toml(folder / spelling.CONFIG_FILE) if resume else {}
+        stored = migration.read_settings_file(folder / spelling.CONFIG_FILE) if resume else {}
         nodes = stored.get("machines", len(night.cards))
         arrangement = Arrangement.for_machines(given, nodes)
         job = read_first_request(folder, given, None, nodes) if resume else None

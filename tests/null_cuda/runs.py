@@ -14,7 +14,7 @@ from tests.models import todays
 from tests.null_cuda.build import with_card
 from tests.plain_install import PLAIN
 from tests.ports import reserve_port
-from thinwire.app.config import spelling
+from thinwire.app.runs import migration
 from thinwire.models._transformers_internals import get_saved_layout, to_saved
 
 
@@ -110,4 +110,4 @@ def finetune(folder, cards, options=(), tokens=2000, timeout=900, chats=None, **
         events = [*map(json.loads, (home / "events").read_text().splitlines())]
         estimate = sum(rank["estimate"].values())
         machines.append(Machine(output, events, estimate, rank["device_peak"]))
-    return spelling.read_toml(run / "config.toml"), machines
+    return migration.read_settings_file(run / "config.toml"), machines

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import json
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -29,34 +29,38 @@ _LENGTH = 8  # A file begins with the length of its header, in this many bytes.
 class TensorFiles(Mapping[str, Tensor]):
     """The tensors of safetensors files by name; each takes memory only while it is in use.
 
+    ``rename`` gives each tensor its name here from that in its file.
+
     Raises:
         ConfigError: A file is damaged or gone, now or when one of its tensors is read.
     """
 
-    def __init__(self, paths: Iterable[Path]) -> None:
+    def __init__(self, paths: Iterable[Path], rename: Callable[[str], str] = str) -> None:
         try:
-            self._paths = {name: path for path in paths for name in open_tensors(path).keys()}  # noqa: SIM118
+            places = [(path, name) for path in paths for name in open_tensors(path).keys()]  # noqa: SIM118
         except ValueError as error:
             raise ConfigError(one_line(error)) from None
+        self._places = {rename(name): (path, name) for path, name in places}
 
     def leave_out(self, prefix: str) -> None:
         """Forget the tensors whose names begin with ``prefix``."""
-        self._paths = {n: path for n, path in self._paths.items() if not n.startswith(prefix)}
+        self._places = {n: place for n, place in self._places.items() if not n.startswith(prefix)}
 
     def __getitem__(self, name: str) -> Tensor:
+        path, stored_name = self._places[name]
         try:
             # A file that stays open keeps what was read.
-            with open_tensors(self._paths[name]) as file:
-                tensor: Tensor = file.get_tensor(name)
+            with open_tensors(path) as file:
+                tensor: Tensor = file.get_tensor(stored_name)
         except ValueError as error:
             raise ConfigError(f"{one_line(error)}; export when the run has stopped") from None
         return tensor
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._paths)
+        return iter(self._places)
 
     def __len__(self) -> int:
-        return len(self._paths)
+        return len(self._places)
 
 
 def to_layout(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -18,6 +18,7 @@ from thinwire.app.cli.settings_help import FINETUNE_HELP, START_HELP
 from thinwire.app.config import by_name, foreign, spelling
 from thinwire.app.config.choices import Arrangement, compose
 from thinwire.app.config.given import Given
+from thinwire.app.runs import migration
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.suggestions import FOREIGN, meant
@@ -128,7 +129,7 @@ def test_the_defaults_in_the_help_of_finetune_are_those_of_a_run(tmp_path: Path,
     model = saved.save(tmp_path / "model")
     chats = saved.chats(tmp_path / "chats.jsonl")
     done("finetune", model, chats, "--steps", "1", "--out", "run", cwd=tmp_path)
-    used = spelling.read_toml(tmp_path / "run" / spelling.CONFIG_FILE)
+    used = migration.read_settings_file(tmp_path / "run" / spelling.CONFIG_FILE)
     text = " ".join(shown("finetune --help-all", capsys).split())
     said = {}
     for entry in by_name.iter_settings():

@@ -12,8 +12,8 @@ from tests.app.export.gguf_runs import save_todays_base
 from tests.app.export.test_model_usage import execute
 from tests.app.tasks.pretrained.image_runs import ALIKE, MIXED, answer, ask, load_data, prepare
 from tests.models import seeing
+from thinwire.app.config.spelling import KEPT
 from thinwire.app.data.images import chat_files
-from thinwire.app.runs.stored_settings import KEPT
 
 pytestmark = pytest.mark.long
 CONVERTER = """

@@ -26,6 +26,7 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.export import publish
 from thinwire.app.export.export import export_local_copy
 from thinwire.app.planning.resolve import resuming
+from thinwire.app.runs import migration
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.base_model import provenance
 
@@ -135,7 +136,7 @@ def test_a_run_that_can_pause_waits_for_disk_space_to_export(
     monkeypatch.chdir(run)
     monkeypatch.setattr(finishing, "time", clock)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: full if sum(waits) < full_s else usage)
-    stored = spelling.read_toml(run / spelling.CONFIG_FILE)
+    stored = migration.read_settings_file(run / spelling.CONFIG_FILE)
     config = by_name.build(stored | {"machines": machines, "pipeline.pause_limit": limit_s})
     with contextlib.nullcontext() if is_exported else pytest.raises(ConfigError, match="no room"):
         finishing.export_patiently(config, run)

@@ -9,9 +9,9 @@ import transformers
 from tests import forks, hubs
 from tests.app.tasks.pretrained.finetuning import prepare
 from thinwire.app.cli import main
-from thinwire.app.config import spelling
 from thinwire.app.planning.arrange.report import format_duration
 from thinwire.app.planning.estimate import loading, storage
+from thinwire.app.runs import migration
 from thinwire.utils.units import bytes_text
 
 pytestmark = pytest.mark.long
@@ -30,7 +30,7 @@ def test_the_printed_line_makes_the_planned_run(home):
     assert plan["machines"] == ["this machine", "machine 2"]
     assert shlex.split(plan["command"]) == ["thinwire", "finetune", *words]
     forks.done(*shlex.split(plan["command"])[1:], cwd=home)
-    run = spelling.read_toml(home / "run" / "config.toml")
+    run = migration.read_settings_file(home / "run" / "config.toml")
     assert run["model.dtype"] == plan["dtype"]
     assert run["lora.targets"] == plan["lora_targets"]
     assert run["train.batch"] == plan["batch"]

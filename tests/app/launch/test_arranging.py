@@ -14,7 +14,7 @@ from tests.chaos import KEY
 from tests.forks import done
 from tests.models import saved
 from thinwire.app.cli import main
-from thinwire.app.config import spelling
+from thinwire.app.runs import migration
 from thinwire.app.tasks.batches import BatchSampler
 
 SMALL = ["--quick", "--model.dim=32", "--model.context=32", "--steps=3", "--json"]
@@ -97,7 +97,10 @@ def test_finetune_shows_the_answers_that_peft_gives_with_its_export(more, tmp_pa
         if when == "before":
             model = peft.PeftModel.from_pretrained(model, desk.folder / "run" / "adapter")
     assert examples
-    assert spelling.read_toml(desk.folder / "run" / "config.toml")["lora.targets"] == "all-linear"
+    assert (
+        migration.read_settings_file(desk.folder / "run" / "config.toml")["lora.targets"]
+        == "all-linear"
+    )
 
 
 @pytest.mark.long

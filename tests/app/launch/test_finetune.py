@@ -17,7 +17,7 @@ import transformers
 from tests.chaos import Cluster
 from tests.forks import with_device
 from tests.models import saved
-from thinwire.app.config import spelling
+from thinwire.app.runs import migration
 from thinwire.app.runs.metrics import read_metrics
 
 STEPS = 6
@@ -102,7 +102,7 @@ def assert_peft_reads_the_trained_model(run):
 
 def layout(run):
     """Return the machines, replicas and stages of a run."""
-    settings = spelling.read_toml(run / "config.toml")
+    settings = migration.read_settings_file(run / "config.toml")
     return settings["machines"], settings["parallel.data"], settings["pipeline.stages"]
 
 

@@ -13,8 +13,9 @@ from tests.app.launch import test_finetune
 from tests.chaos import Cluster
 from tests.forks import with_device
 from tests.models import saved
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import by_name
 from thinwire.app.planning.resolve import resuming
+from thinwire.app.runs import migration
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.runs.out_folder import write_config
 
@@ -172,7 +173,9 @@ def test_a_run_goes_on_when_another_program_takes_memory(tmp_path, nodes):
     assert re.search(r"out of memory.*back to its last checkpoint, with --train.recompute", shown)
     assert tight["val_loss"] == pytest.approx(roomy["val_loss"], abs=1e-4)
     # A resumed run begins with the usual settings.
-    assert not spelling.read_toml(tmp_path / "tight/first/run/config.toml")["train.recompute"]
+    assert not migration.read_settings_file(tmp_path / "tight/first/run/config.toml")[
+        "train.recompute"
+    ]
 
 
 @pytest.mark.long

@@ -24,7 +24,7 @@ from tests.chaos import Cluster
 from tests.forks import with_device
 from tests.released.store import losses_of
 from tests.released.test_runs import ARCHIVES, LOSSES
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import by_name
 from thinwire.app.config.choices import Arrangement, compose
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.given import Given
@@ -33,7 +33,7 @@ from thinwire.app.launch.agent import opening
 from thinwire.app.launch.coordinator.phases import Running
 from thinwire.app.planning.arrange.rearranging import make_home, make_request, read_given
 from thinwire.app.planning.resolve.choosing import build_sampler
-from thinwire.app.runs import metrics, run_info
+from thinwire.app.runs import metrics, migration, run_info
 from thinwire.app.runs.checkpoint import reachable
 from thinwire.app.runs.run_info import Owner, Placement, RunInfo
 from thinwire.app.tasks.registry import task_of
@@ -336,7 +336,7 @@ def test_an_arrangement_that_is_refused_at_its_first_start_is_undone(run, trio):
     assert machines[1].heard("arranged")[-1]["settings"]["pipeline.cuts"] == "2,3"
     assert [len(machine.heard("go")) for machine in machines] == [4, 4, 4]
     assert RunInfo.read(run.folder).placement == before
-    assert spelling.read_toml(run.folder / "config.toml")["machines"] == 3
+    assert migration.read_settings_file(run.folder / "config.toml")["machines"] == 3
 
 
 @pytest.mark.parametrize("rearranges", [False, True])
@@ -359,7 +359,7 @@ def test_a_resume_that_has_chosen_too_small_a_machine_can_go_on(run, rearranges)
     else:
         assert desk.ending == (2, "error: tiny: it does not fit")
         assert RunInfo.read(run.folder).placement == before
-        assert spelling.read_toml(run.folder / "config.toml")["machines"] == 2
+        assert migration.read_settings_file(run.folder / "config.toml")["machines"] == 2
 
 
 def test_a_returning_machine_whose_memory_is_in_use_is_tried_again_later(run, trio):
@@ -427,7 +427,7 @@ def test_three_unlike_gpus_lose_the_middle_one_and_take_it_back(tmp_path):
         assert "now has 2 stages on 2 processes" in first.out.read_text()
         assert "now has 3 stages on 3 processes" in first.out.read_text()
 
-    assert spelling.read_toml(cluster.run / "config.toml")["pipeline.cuts"] == "2,3"
+    assert migration.read_settings_file(cluster.run / "config.toml")["pipeline.cuts"] == "2,3"
     assert (tmp_path / "last/runs/run-joined/rank-2/step-00000030").exists()
     assert (cluster.run / "adapter/adapter_model.safetensors").exists()
     forks.done(*words, "--nproc=1", "--out=alone", cwd=cluster.run.parent)

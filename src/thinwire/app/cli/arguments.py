@@ -14,7 +14,7 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.config.given import Given
 from thinwire.app.config.model_kind import pin_commit
 from thinwire.app.config.traffic import unify_names
-from thinwire.app.runs import adapter_config, chat_setup
+from thinwire.app.runs import adapter_config, chat_setup, migration
 from thinwire.app.runs.run_exports import find_run
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.parser import Parser
@@ -145,7 +145,7 @@ def read_settings_file(path: str | None) -> dict[str, Any]:
     """Return the settings in a TOML or YAML file, or none without a ``path``."""
     if path and path.lower().endswith(foreign.SUFFIXES):
         return convert_yaml(Path(path))[0]
-    return spelling.read_toml(Path(path)) if path else {}
+    return migration.read_settings_file(Path(path)) if path else {}
 
 
 def load_settings(path: str | None, overrides: Mapping[str, Any]) -> Given:

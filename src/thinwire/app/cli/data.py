@@ -21,7 +21,7 @@ from thinwire.app.config.config import Config
 from thinwire.app.config.requests import Reason
 from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.runs import run_exports
-from thinwire.app.runs.run_info import RUN_FILE
+from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.stored_run import StoredRun
 
 _USAGE = "thinwire data [MODEL] DATA [options]"

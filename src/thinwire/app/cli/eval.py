@@ -28,7 +28,7 @@ from thinwire.app.data import files as data_files
 from thinwire.app.export import gguf
 from thinwire.app.launch.local import launcher, processes
 from thinwire.app.launch.local.scratch import scratch_folder
-from thinwire.app.runs import inference_settings, kept_data, run_exports, stored_settings
+from thinwire.app.runs import inference_settings, kept_data, migration, run_exports, stored_settings
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -223,6 +223,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     folder = Path(options["run"])
     values, request = _read_options(options)
     config = inference_settings.load_to_evaluate(folder, values)
+    migration.note_model_effects(folder)
     trained = StoredRun(folder).read_config()
     # Without links, no codec changes anything.
     has_links = trained.pipeline.stages != 1 or bool(config.plan.merge)
@@ -279,7 +280,6 @@ def _select_held_out(
     return {
         "data.path": str(folder / held_out.HELD_OUT),
         "data.validation": DataConfig().validation,  # instead of a file that may be gone
-        "data.rules": trained.data.rules,
         "data.turns": trained.data.turns,
         "train.quick": trained.train.quick,
     }

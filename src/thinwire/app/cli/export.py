@@ -10,7 +10,7 @@ from thinwire.app.config.config import PLUGIN_HELP, PUSH_HELP, Config
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.config.requests import BASES
 from thinwire.app.export import gguf
-from thinwire.app.runs import inference_settings, run_exports
+from thinwire.app.runs import inference_settings, migration, run_exports
 from thinwire.app.runs.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
 from thinwire.utils.console.screen import show_torch_loading
@@ -84,6 +84,7 @@ def parse_export_args(
     overrides = {} if options.model is None else {"model.path": options.model}
     overrides |= {"push": options.push, "plugin": options.plugin}
     config = inference_settings.load_to_evaluate(folder, overrides)
+    migration.note_model_effects(folder)
     return config, folder, options.to, out, options.dtype, options.step, options.merge_into
 
 

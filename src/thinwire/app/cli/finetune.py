@@ -15,7 +15,7 @@ from thinwire.app.cli.next_commands import print_next_commands
 from thinwire.app.cli.opening import open_command
 from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.cli.settings_help import FINETUNE_HELP
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import by_name
 from thinwire.app.config.choices import RANK, Arrangement, Recipe, compose
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.given import Given
@@ -32,7 +32,7 @@ from thinwire.app.planning.arrange.rearranging import (
     make_request,
 )
 from thinwire.app.planning.resolve import resuming
-from thinwire.app.runs import inference_settings, kept_data, out_folder
+from thinwire.app.runs import inference_settings, kept_data, migration, out_folder
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, notify
@@ -181,7 +181,7 @@ def _default_send_option(values: Mapping[str, Any]) -> str:
 def _resume_run(folder: Path, given: Given, options: dict[str, str]) -> int:
     # This refuses what is no run folder.
     inference_settings.load_to_evaluate(folder, {"plugin": given.get("plugin", ())})
-    stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
+    stored = migration.read_settings(folder)
     settings = {**stored, **given}
     outcome.expect(bool(settings.get("json")))
     if launcher.is_torchrun():

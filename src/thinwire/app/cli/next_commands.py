@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import CAUSAL, KINDS, QUANTIZED, ConfigError
+from thinwire.app.config.spelling import KEPT
 from thinwire.app.runs import inference_settings, stored_settings
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
-from thinwire.app.runs.stored_settings import KEPT
 from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.words import Detail, listed, shell_line
 from thinwire.utils.units import bytes_text

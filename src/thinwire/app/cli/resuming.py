@@ -12,10 +12,12 @@ from thinwire.app.config import plugins
 from thinwire.app.config.config import PipelineConfig
 from thinwire.app.launch.agent import kept_meeting
 from thinwire.app.launch.local import launcher, processes
+from thinwire.app.runs import migration
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import notify, show_torch_loading
 from thinwire.utils.disk import close_folder
+from thinwire.utils.lock import FolderInUseError, FolderLock
 
 
 def prepare_resume(option: str | None, typed: Mapping[str, Any]) -> Path | None:
@@ -41,13 +43,14 @@ def prepare_resume(option: str | None, typed: Mapping[str, Any]) -> Path | None:
 
 
 def _prepare_folder(folder: Path, typed: Mapping[str, Any]) -> None:
-    """Close a run's folder to others, and give it places of its own if it was moved or copied."""
+    """Close a run's folder to others, migrate it, and give a moved or copied one its own places."""
     run = StoredRun(folder)
     if not run.info.run:  # Resuming says what is wrong with the folder.
         return
     with blame(f"--resume {folder}", OSError):
-        close_folder(folder)  # An earlier release, or a copy, may have left it open.
-    kept_meeting.remove_old_secrets(folder)
+        close_folder(folder)  # A copy may have left it open.
+        _migrate_folder(folder, typed)
+    kept_meeting.remove_secrets(folder)
     plugins.allow(run.info.run, typed.get("plugin", ()))
     if not (run.has_moved or run.info.branch):
         return
@@ -59,3 +62,15 @@ def _prepare_folder(folder: Path, typed: Mapping[str, Any]) -> None:
     note = copies.separate_copy(folder, typed)
     if note and launcher.is_first_rank():
         notify(note)
+
+
+def _migrate_folder(folder: Path, typed: Mapping[str, Any]) -> None:
+    """Store a run in today's format, and say what that changes. Raises OSError or ConfigError."""
+    if migration.needs_migration(folder):
+        with blame("--resume", FolderInUseError), contextlib.ExitStack() as locks:
+            locks.callback(FolderLock(folder).release)
+            line = migration.migrate_folder(folder)
+        if line and launcher.is_first_rank():
+            notify(f"resume: {line}")
+    if "data.path" in typed:
+        migration.confirm_files(folder)

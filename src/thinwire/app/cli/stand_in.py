@@ -22,8 +22,9 @@ from thinwire.app.config.config import KINDS, PRETRAINED, ConfigError
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.local.scratch import scratch_folder
-from thinwire.app.runs import adapter_config, chat_setup, run_exports, stored_settings
-from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
+from thinwire.app.runs import adapter_config, chat_setup, migration, run_exports, stored_settings
+from thinwire.app.runs.migration import RUN_FILE
+from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.units import bytes_text
 
@@ -62,7 +63,7 @@ def open_as_run(source: str, options: Mapping[str, Any], scores: bool = False) -
 def fit_to_memory(folder: Path, options: Mapping[str, Any]) -> None:
     """Choose the dtype of a stand-in, which needs torch. A real run keeps its own."""
     if RunInfo.read_if_any(folder).run == STAND_IN:
-        values = spelling.read_toml(folder / spelling.CONFIG_FILE)
+        values = migration.read_settings(folder)
         _write_settings(folder, values | _choose_dtype(values, options))
 
 
@@ -129,7 +130,7 @@ def _derive_settings(source: str, options: Mapping[str, Any], scores: bool) -> d
     config = by_name.build(values)
     if KINDS[config.model.kind] not in PRETRAINED:
         raise ConfigError(f"{source} is no model of transformers; name a run that has trained it")
-    return values | {"model.kind": config.model.kind, "data.rules": config.data.rules}
+    return values | {"model.kind": config.model.kind}
 
 
 def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:

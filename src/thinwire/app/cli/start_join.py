@@ -16,7 +16,7 @@ from thinwire.app.cli.finishing import export_patiently, finish_export, hint_res
 from thinwire.app.cli.opening import open_command
 from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.cli.settings_help import START_HELP
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import by_name
 from thinwire.app.config.address import MeetingPoint, parse, parse_listen
 from thinwire.app.config.choices import Arrangement, Recipe, compose
 from thinwire.app.config.config import JOINED, Config, ConfigError
@@ -31,7 +31,7 @@ from thinwire.app.launch.script import entry_point
 from thinwire.app.planning.arrange import rearranging
 from thinwire.app.planning.arrange.rearranging import FOR_NEXT, Rearranging
 from thinwire.app.planning.resolve import resuming
-from thinwire.app.runs import stored_settings
+from thinwire.app.runs import migration, stored_settings
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console import outcome
@@ -205,7 +205,7 @@ def restore_network_options(
         ConfigError: The stored options are damaged, or name a host that the user has not.
     """
     stored = RunInfo.read(folder).meeting or {}
-    kept_meeting.remove_old_secrets(folder)
+    kept_meeting.remove_secrets(folder)
     saved = {name: stored[name] for name in ("address", "listen", "via", "send") if name in stored}
     if "via" in options:
         saved.pop("address", None)
@@ -297,7 +297,7 @@ def coordinate_run(
             f"--send {options['send']}: write data, model or both, or code for a script"
         )
     resume = Path(options["resume"]) if "resume" in options else None
-    stored = spelling.read_toml(resume / spelling.CONFIG_FILE) if resume else {}
+    stored = migration.read_settings(resume) if resume else {}
     settings = {**stored, **given}
     outcome.expect(bool(settings.get("json")) and not is_doctor)
     nodes = parse_nodes(options.get("nodes") or str(settings.get("machines") or 2))

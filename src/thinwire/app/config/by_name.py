@@ -65,6 +65,7 @@ class Setting:
     resumable: bool
     role: Role
     path: PathKind | None
+    is_fact: bool
 
     @property
     def alternatives(self) -> tuple[Any, ...]:
@@ -91,9 +92,17 @@ class Setting:
         return getattr(getattr(config, sections[-1]) if sections else config, field)
 
 
-def iter_settings() -> Iterator[Setting]:
-    """Every setting, the top-level ones first, then section by section."""
-    return iter(_collect_settings())
+def iter_settings(with_facts: bool = False) -> Iterator[Setting]:
+    """Every setting, the top-level ones first, then section by section.
+
+    The recorded facts of a model are stored like settings, but users do not give them.
+    """
+    return (entry for entry in _collect_settings() if with_facts or not entry.is_fact)
+
+
+def list_facts() -> list[str]:
+    """Return the names of the facts that a run may record of its model."""
+    return [entry.name for entry in _collect_settings() if entry.is_fact]
 
 
 @functools.cache  # Evaluating the annotations takes milliseconds, and a run asks dozens of times.
@@ -127,7 +136,7 @@ def select(values: Mapping[str, Any], role: Role) -> dict[str, Any]:
     """Return those of the settings by name that have ``role``."""
     names = list_names(role)
     if Role.PLAIN in role:
-        names.append(KEPT_FILES)
+        names += [KEPT_FILES, *list_facts()]
     return {name: values[name] for name in names if name in values}
 
 
@@ -141,9 +150,10 @@ def to_values(config: Config) -> dict[str, Any]:
 
 def list_stored_settings(config: Config) -> list[Setting]:
     """Return the settings to store. A number of micro-batches would replace their size."""
+    entries = [x for x in _collect_settings() if not x.is_fact or x.get_value(config) is not None]
     if config.pipeline.microbatch_tokens is None:
-        return list(iter_settings())
-    return [entry for entry in iter_settings() if entry.name != "pipeline.microbatches"]
+        return entries
+    return [entry for entry in entries if entry.name != "pipeline.microbatches"]
 
 
 def list_shared(config: Config) -> list[tuple[Setting, Any]]:

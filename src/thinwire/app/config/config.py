@@ -18,7 +18,6 @@ from typing import Any
 
 from thinwire.app.config.checkpoint import STEPS_AT_RISK as STEPS_AT_RISK
 from thinwire.app.config.checkpoint import CheckpointConfig as CheckpointConfig
-from thinwire.app.config.data import RULES as RULES
 from thinwire.app.config.data import WHOLE as WHOLE
 from thinwire.app.config.data import DataConfig as DataConfig
 from thinwire.app.config.field import PROCESSES, Bounds, PathKind, Role
@@ -218,8 +217,8 @@ class Config:
     @property
     def uses_fastest_dtype(self) -> bool:
         """Whether each accelerator multiplies in the dtype that is fastest on it."""
-        is_default = self.has_bf16_vocab
-        return self.train.precision == "fastest" or (self.train.precision == "auto" and is_default)
+        precision = self.train.precision
+        return precision == "fastest" or (precision == "auto" and self.has_bf16_vocab)
 
     @property
     def needs_padding(self) -> bool:
@@ -228,10 +227,7 @@ class Config:
 
     @property
     def has_own_widths(self) -> bool:
-        """Whether each micro-batch is only as wide as its longest text.
-
-        A run that began with earlier rules keeps its arithmetic, unless it asks for the new one.
-        """
+        """Whether each micro-batch is only as wide as its longest text."""
         return KINDS[self.model.kind] in TEXTS and not self.needs_padding
 
     @property

@@ -21,8 +21,6 @@ from thinwire.app.config.kinds import (
 )
 from thinwire.utils.console.errors import ConfigError
 
-RULES = 10
-
 
 def _parse_weighted(entry: str) -> tuple[str, float]:
     path, _, weight = entry.rpartition(":")
@@ -123,11 +121,6 @@ class DataConfig:
         "The date that chat templates write, as 2026-01-31. Default: the day on which a run begins",
         tasks=(CAUSAL, CLASSIFIER),
     )
-    rules: int = setting(
-        RULES,
-        "The version of the rules by which files become samples. A stored run keeps its own",
-        bounds=Bounds(1, RULES),
-    )
     mix: tuple[str, ...] = setting(
         (),
         "A data set and its sampling weight, such as chats.jsonl:3; repeat the option for each",
@@ -212,8 +205,6 @@ class DataConfig:
     is_split: bool = dataclasses.field(default=False, compare=False, repr=False)
     #: The digests that the same files had in a stored run, before a mend of reading; no setting.
     earlier_digests: Sequence[str] = dataclasses.field(default=(), compare=False, repr=False)
-    #: Whether to mix as releases up to 2b6fd98b did, only to recognize their digest; no setting.
-    mixes_unevenly: bool = dataclasses.field(default=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "classes", tuple(self.classes))  # JSON has lists

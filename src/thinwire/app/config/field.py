@@ -76,6 +76,7 @@ def setting(
     resumable: bool = False,
     role: Role = Role.PLAIN,
     path: PathKind | None = None,
+    is_fact: bool = False,
 ) -> Any:
     """Return a dataclass field that is a setting.
 
@@ -90,8 +91,11 @@ def setting(
         resumable: Whether a resumed run may change it, in a section that is otherwise fixed.
         role: Whether it belongs to the recipe or to a part of the arrangement.
         path: What it names on the disk, if it can be a path. ``join --stay`` limits such settings.
+        is_fact: Whether thinwire records it of a run's model. It has no option, and is stored and
+            sent with the settings only if it is not None.
     """
     known = {"help": help_text, "choices": choices, "tasks": tasks, "otherwise": otherwise or {}}
     resumable = resumable or role in Role.ARRANGEMENT
     rules = {"bounds": bounds, "per_machine": per_machine, "resumable": resumable, "role": role}
-    return dataclasses.field(default=default, metadata=known | rules | {"path": path})
+    metadata = known | rules | {"path": path, "is_fact": is_fact}
+    return dataclasses.field(default=default, metadata=metadata)

@@ -77,9 +77,29 @@ class ModelConfig:
         resumable=True,
         per_machine=True,
     )
+    untied_head: bool | None = setting(
+        None,
+        "Whether a head that the configuration ties is untied. Default: if the base stores its own",
+        is_fact=True,
+    )
+    quantized_experts: bool | None = setting(
+        None,
+        "Whether a quantized model has quantized experts too. Default: it has",
+        is_fact=True,
+    )
     #: The folder in which a stored run keeps the model's files except its weights. It is no
     #: setting, since it follows from where the run is now.
     kept: str | None = None
+
+    @property
+    def may_untie_head(self) -> bool:
+        """Whether a head that the base stores is used, although the configuration ties it."""
+        return self.untied_head is not False
+
+    @property
+    def quantizes_experts(self) -> bool:
+        """Whether the experts of a mixture are quantized like the linear layers."""
+        return self.quantized_experts is not False
 
     @property
     def files(self) -> str:

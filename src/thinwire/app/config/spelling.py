@@ -24,6 +24,7 @@ from thinwire.utils.spec import nearest
 from thinwire.utils.units import parse_duration
 
 CONFIG_FILE = "config.toml"  # in a run folder: the settings of the run
+KEPT = "model"  # in the folder of a pretrained model's run: its configuration and tokenizer
 BACKUP = "backup"  # in the run folder of a machine that has joined: the weights of one replica
 BASE_ROWS = "base-rows.safetensors"  # the base's rows of ``lora.tokens``, which a backup includes
 
@@ -56,10 +57,10 @@ def read_text(path: Path) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def read_toml(path: Path) -> dict[str, Any]:
-    """The values of a TOML file under their dotted names."""
+def read_tables(path: Path) -> dict[str, Any]:
+    """Return the tables of a TOML file of settings. Raises ConfigError."""
     try:
-        return from_toml(read_text(path), path)
+        return parse_toml(read_text(path), path)
     except IsADirectoryError:
         raise ConfigError(
             f"{path} is a folder; a run is repeated from its config.toml, and goes on with --resume"
@@ -81,18 +82,21 @@ def _describe_invisible(text: str, error: ValueError) -> str:
     return f"; there is a {unicodedata.name(character, 'control character').lower()}, retype it"
 
 
-def from_toml(text: str, path: Path) -> dict[str, Any]:
-    """The values of TOML text under their dotted names; errors say that it is in ``path``."""
+def parse_toml(text: str, path: Path) -> dict[str, Any]:
+    """Return the tables of TOML text; errors say that it is in ``path``."""
     try:
-        tables = tomllib.loads(text)
+        return tomllib.loads(text)
     except RecursionError:
         raise ConfigError(f"{path} is not valid TOML: it is nested too deep") from None
     except ValueError as error:  # TOMLDecodeError, and a number of thousands of digits
         raise ConfigError(
             f"{path} is not valid TOML: {one_line(error)}{_describe_invisible(text, error)}"
         ) from None
-    setting_of = {s.name: s for s in iter_settings()}
-    sections = {name.split(".")[0] for name in setting_of if "." in name}
+
+
+def flatten_tables(tables: Mapping[str, Any], path: Path) -> dict[str, Any]:
+    """Return the values in the tables of ``path`` under their dotted names."""
+    sections = {entry.name.split(".")[0] for entry in iter_settings() if "." in entry.name}
     values: dict[str, Any] = {}
     for key, value in tables.items():
         if not isinstance(value, dict):
@@ -112,10 +116,11 @@ def from_toml(text: str, path: Path) -> dict[str, Any]:
 
 def convert_values(values: Mapping[str, Any], path: Path) -> dict[str, Any]:
     """Values from ``path`` under their dotted names, each of its setting's type."""
-    setting_of = {s.name: s for s in iter_settings()}
+    setting_of = {s.name: s for s in iter_settings(with_facts=True)}
     for name in values:
         if name not in setting_of:
-            raise ConfigError(f"{path}: unknown setting '{name}'{nearest(name, setting_of)}")
+            hint = nearest(name, [entry.name for entry in iter_settings()])
+            raise ConfigError(f"{path}: unknown setting '{name}'{hint}")
     return unify_names({name: _from_toml(setting_of[name], v, path) for name, v in values.items()})
 
 

@@ -47,11 +47,8 @@ from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.build import Run, build_run
 from thinwire.app.train.checkpoint import base_model
 from thinwire.app.train.checkpoint.earlier_samples import load_scored_data, replace_data
-from thinwire.app.train.checkpoint.resume import (
-    first_replica_shards,
-    load_weights,
-    read_saved_config,
-)
+from thinwire.app.train.checkpoint.loading import first_replica_shards, load_weights
+from thinwire.app.train.checkpoint.resume import read_saved_config
 from thinwire.app.train.checkpoint.run_data import describe_data_change, has_outlived_files
 from thinwire.app.train.evaluation import evaluate, try_float16
 from thinwire.app.train.first_weights import load_initial_adapter
@@ -371,7 +368,7 @@ class _Scorer:
             self.earlier.losses["base"] = self.base.loss
 
         if self.latest:
-            load_weights(run, self.run_folder, self.latest)
+            load_weights(run, self.latest)
         elif config.lora.adapter:
             load_initial_adapter(run)
         if request.statistics is not None:

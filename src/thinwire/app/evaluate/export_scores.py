@@ -12,7 +12,7 @@ from thinwire.app.config.requests import HELD, OFF, EvalRequest
 from thinwire.app.planning.waiting import wait_for_all_ranks
 from thinwire.app.runs.checkpoint.latest import LatestCheckpoint
 from thinwire.app.train.build import Run
-from thinwire.app.train.checkpoint.resume import fetch_entries, first_replica_shards
+from thinwire.app.train.checkpoint.loading import fetch_entries, first_replica_shards
 from thinwire.app.train.probe import Divergence
 from thinwire.app.train.report.divergences import LARGE_FOR_WEIGHTS
 from thinwire.app.train.report.scores import Evaluation
@@ -76,7 +76,9 @@ def simulate(
 
     # Unlike the stages, the checkpoint has a tied embedding also on a rank that only borrows it.
     tensors = run.model.named_tensors(run.stages)
-    entries = fetch_entries(tensors, first_replica_shards(latest), run.place.rank, with_state=False)
+    entries = fetch_entries(
+        run.config, tensors, first_replica_shards(latest), run.place.rank, with_state=False
+    )
     weights = {name: entry.value for name, entry in entries.items()}
     with wait_for_all_ranks(run.config.pipeline.first_deadline):
         return SimulatedExport(run, weights, folder, dtype, request.merge_into == HELD)

@@ -15,7 +15,7 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire import ranks
-from thinwire.app.config import by_name, plugins, spelling
+from thinwire.app.config import by_name, plugins
 from thinwire.app.config.config import (
     CAUSAL,
     KINDS,
@@ -30,19 +30,18 @@ from thinwire.app.config.requests import ORIGINAL
 from thinwire.app.export import gguf, model_usage, pretrained, publish
 from thinwire.app.export.gguf import hf_converter, projector
 from thinwire.app.export.gpt import save_as_gpt2
-from thinwire.app.runs import inference_settings, out_folder, result, stored_settings
+from thinwire.app.runs import inference_settings, migration, out_folder, result, stored_settings
 from thinwire.app.runs.checkpoint import checkpoint_part, copied
 from thinwire.app.runs.checkpoint.latest import find_checkpoint
-from thinwire.app.runs.checkpoint.weights import MODEL_FILE
+from thinwire.app.runs.checkpoint.weights import INITIAL_PREFIX, MODEL_FILE
 from thinwire.app.runs.new_folder import atomic_folder, list_kept_folders
 from thinwire.app.runs.run_exports import read_card_metadata, remember_run
 from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
-from thinwire.app.tasks.base import INITIAL_PREFIX
 from thinwire.app.tasks.pretrained.base_model import provenance
 from thinwire.app.tasks.pretrained.chats.chat_setup import find_system_prompt, load_chat_setup
-from thinwire.app.train.checkpoint import base_model, resume
+from thinwire.app.train.checkpoint import base_model, loading
 from thinwire.app.train.place import RankPlace
 from thinwire.app.train.report import loggers
 from thinwire.models.files import Files
@@ -89,7 +88,14 @@ def export_run(
     check_destinations(config, system=find_system_prompt(config, folder) if has_prompt else None)
     saved_step = shards[0].manifest["step"]
     _write_export(
-        config, folder, lambda _: open_weights(shards), saved_step, form, out, dtype, as_held
+        config,
+        folder,
+        lambda _: open_weights(config, shards),
+        saved_step,
+        form,
+        out,
+        dtype,
+        as_held,
     )
     rounding = _describe_rounding(config, form, dtype)
     if rounding:
@@ -176,7 +182,7 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
             raise ConfigError(f"step {step} of {run_folder.folder}, its result, is damaged")
 
     # Each shard that rank 0 can't read is sent by the first rank that can.
-    local_shards = resume.first_replica_shards(latest)
+    local_shards = loading.first_replica_shards(latest)
     files = {writer: shard.folder / MODEL_FILE for writer, shard in local_shards.items()}
     held = ranks.gather_json([[shard, path.stat().st_size] for shard, path in files.items()])
     # Under torchrun, nothing else gives the first machine the shards that chat and export need.
@@ -194,14 +200,14 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
     def collect_weights(scratch: Path) -> Mapping[str, Tensor]:
         received = sum(size for _, size in remote.values())
         if received:  # These files stay until the export is complete.
-            check_space(scratch, received + _estimate_export([*files.values()], received))
+            check_space(scratch, received + _estimate_export(config, [*files.values()], received))
         parent = scratch / checkpoint_part.COPY
         paths = _receive_shards(remote, latest.key.step, parent)
         if paths and keeps_copy:
             copy = run_folder.shard_root / checkpoint_part.COPY
             copied.delete_copy(copy)
             shutil.copytree(parent, copy, dirs_exist_ok=True)
-        return _open_model_files([*files.values(), *paths])
+        return _open_model_files(config, [*files.values(), *paths])
 
     if place.rank == 0:
         _write_final_export(config, run_folder.folder, collect_weights, latest.key.step)
@@ -209,9 +215,9 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
         _mark_export_done(run_folder.folder)
 
 
-def _estimate_export(local_files: Sequence[Path], remote_bytes: int) -> int:
+def _estimate_export(config: Config, local_files: Sequence[Path], remote_bytes: int) -> int:
     """Return the bytes of a run's weights, taking the others' files to be like the local ones."""
-    weights = sum(x.nbytes for x in to_layout(_open_model_files(local_files)).values())
+    weights = sum(x.nbytes for x in to_layout(_open_model_files(config, local_files)).values())
     local_bytes = sum(path.stat().st_size for path in local_files)
     return weights + remote_bytes * weights // max(1, local_bytes)
 
@@ -225,7 +231,7 @@ def export_local_copy(config: Config, folder: Path, exported_step: int = 0) -> N
     shards = result.find_shards(folder)
     step = shards[0].manifest["step"]
     is_written = step == exported_step and is_export_current(config, folder)
-    _write_final_export(config, folder, lambda _: open_weights(shards), step, is_written)
+    _write_final_export(config, folder, lambda _: open_weights(config, shards), step, is_written)
 
 
 def _write_final_export(
@@ -263,7 +269,7 @@ def _write_final_export(
 def _mark_export_done(folder: Path) -> None:
     """Note that the export is done: repeating or extending the run must not upload again."""
     # The settings that the run had may have been lowered for lack of memory.
-    stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
+    stored = migration.read_settings(folder)
     out_folder.write_config(folder, by_name.build(stored | {"export_to": None, "push": None}))
 
 
@@ -311,7 +317,7 @@ def _write_export(
     if is_merged or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
     if out.resolve().is_relative_to(folder.resolve()):
-        close_folder(folder)  # Earlier releases have left it open.
+        close_folder(folder)  # A copy may have left it open.
     _, keep_as = _list_earlier_exports(out, folder)
     with (
         atomic_folder(out, keep_as if _is_export_of_run(out, folder) else None) as temporary,
@@ -532,12 +538,12 @@ def _print_gguf_commands(
     say(screen, f"for Ollama{caveat}, run: {command}")
 
 
-def open_weights(shards: list[checkpoint_part.Shard]) -> Mapping[str, Tensor]:
+def open_weights(config: Config, shards: list[checkpoint_part.Shard]) -> Mapping[str, Tensor]:
     """Return the weights of a checkpoint by name; each is read when it is asked for."""
-    return _open_model_files([shard.folder / MODEL_FILE for shard in shards])
+    return _open_model_files(config, [shard.folder / MODEL_FILE for shard in shards])
 
 
-def _open_model_files(paths: Sequence[Path]) -> Mapping[str, Tensor]:
-    weights = TensorFiles(paths)
+def _open_model_files(config: Config, paths: Sequence[Path]) -> Mapping[str, Tensor]:
+    weights = TensorFiles(paths, migration.find_renaming(config))
     weights.leave_out(INITIAL_PREFIX)  # Only training needs the values with which it began.
     return weights

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import importlib.util
 import itertools
+import json
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -33,6 +34,7 @@ from thinwire.app.export.gguf.modelfile import write_modelfile
 from thinwire.app.export.gguf.server_defaults import pin_templates
 from thinwire.app.export.gguf.tensors import MergedTensors
 from thinwire.app.export.trained import SAVED_INFIX, TrainedModel
+from thinwire.app.runs.adapter_config import parse_layout
 from thinwire.app.tasks.pretrained.adapters import (
     ADAPTER_FILE,
     PEFT_PREFIX,
@@ -41,6 +43,7 @@ from thinwire.app.tasks.pretrained.adapters import (
     is_within_layers,
 )
 from thinwire.app.tasks.pretrained.base_model import base_files
+from thinwire.app.tasks.pretrained.base_model.kept_files import choose_source
 from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.app.tasks.pretrained.meta_model import (
     build_meta_model,
@@ -211,7 +214,7 @@ def export_gguf(
     """
     from thinwire.app.export.gguf.folder import write_gguf_folder
 
-    source = _export_config_source(config)
+    source = choose_source(config, folder)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
     trained = open_trained_model(config, weights, folder, as_held)
@@ -256,7 +259,7 @@ def _write_model(
     as_held: bool,
     converted_bits: float,
 ) -> None:
-    source = _export_config_source(config)
+    source = choose_source(config, folder)
     trained = open_trained_model(config, weights, folder, as_held)
     model, original = trained.skeleton, load_hf_config(config, source=source)
     is_whole = model.config.model_type == original.model_type
@@ -317,7 +320,7 @@ def _write_settings(
 
 
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
-    source, base = _export_config_source(config), Files(config.model.source)
+    source, base = choose_source(config, folder), Files(config.model.source)
     name = str(Path(base.source).absolute()) if Path(base.source).is_dir() else base.source
     revision = base.revision
     model: Any = None
@@ -334,7 +337,7 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
         base_files.copy_config(source, model.config, out, dtype)
     elif classifies(model):
         new_layers = find_new_layers(model, config)
-        weights = {**weights, **_untrained_new_weights(config, weights, folder, new_layers)}
+        weights = _add_untrained_layers(config, weights, folder, new_layers)
         if copies_base:
             # PEFT and transformers take the classes from the base alone, so the folder holds one.
             model.config.architectures = [type(model).__name__]
@@ -440,23 +443,25 @@ def read_backup_rows(folder: Path) -> dict[str, Tensor]:
         return load(path.read_bytes()) if path.exists() else {}
 
 
-def _untrained_new_weights(
+def _add_untrained_layers(
     config: Config, weights: Mapping[str, Tensor], folder: Path, new_layers: Sequence[str]
 ) -> dict[str, Tensor]:
-    """Return the weights of new layers that a run under older rules initialized but did not train.
+    """Return ``weights`` with the new layers that ``lora.layout`` has left as they were drawn.
 
-    They are named like layers that were trained whole, and adapters on them are merged.
+    These are named like layers that were trained whole, and adapters on them are merged.
     """
     saved = _modules_to_save_names(weights)
-    if not (layers := [layer for layer in new_layers if not is_within_layers(layer, saved)]):
-        return {}
+    layers = [layer for layer in new_layers if not is_within_layers(layer, saved)]
+    if not layers:
+        return dict(weights)
     trained = open_trained_model(config, weights, folder)
     names = {
         f"{layer}.{name}": layer + SAVED_INFIX + name
         for layer in layers
         for name in trained.skeleton.get_submodule(layer).state_dict()
     }
-    return {names[name]: tensor for name, tensor in trained.iter_tensors(names)}
+    others = {name: x for name, x in weights.items() if not is_within_layers(name, layers)}
+    return others | {names[name]: tensor for name, tensor in trained.iter_tensors(names)}
 
 
 def _modules_to_save_names(weights: Mapping[str, Tensor]) -> list[str]:
@@ -477,18 +482,16 @@ def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: P
     """
     saved = ",".join([config.lora.modules_to_save or "", *_modules_to_save_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
+    if lora.layout is not None:  # It replaces the other settings.
+        layout = parse_layout(lora.layout)
+        named = layout.get("modules_to_save") or []
+        added = [x for x in _modules_to_save_names(weights) if not is_within_layers(x, named)]
+        if added:
+            layout["modules_to_save"] = [*named, *added]
+            lora = dataclasses.replace(lora, layout=json.dumps(layout))
     with blame(str(folder), OSError):
         return build_unsplit_model(config, lora, trains=False)
 
 
 def _print_note(message: str) -> None:
     print(f"note: {message}", file=sys.stderr)
-
-
-def _export_config_source(config: Config) -> str:
-    """Return where an export takes its configuration and tokenizer files from.
-
-    Runs of earlier rules have kept them in transformers' own layout, so their base is preferred as
-    long as it is there and has the same configuration, tokens and template.
-    """
-    return config.model.files

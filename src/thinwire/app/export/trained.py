@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.export.rounding import make_generator, round_trained
+from thinwire.app.runs.checkpoint.weights import check_all_used
 from thinwire.app.tasks.pretrained.adapters import block_prefix
 from thinwire.app.tasks.pretrained.meta_model import wrap_model_errors
 from thinwire.app.tasks.pretrained.model import Pretrained
@@ -35,6 +36,9 @@ class TrainedModel:
         run: The run's model in one stage, without weights.
         weights: The tensors of the run's checkpoint.
         as_held: Whether the base is rounded as the run has held it, instead of being the original.
+
+    Raises:
+        ConfigError: The model has no place for one of ``weights``.
     """
 
     def __init__(
@@ -45,6 +49,7 @@ class TrainedModel:
         self._tensors: dict[str, Tensor] = self._adapted.state_dict(keep_vars=True)
         self.base = run.config.model.source
         self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}
+        check_all_used(weights, {*self._saved_as.values()})
         #: The layers with trainable rows, by the name of their matrix.
         self._token_layers = {
             f"{path}.weight": layer for path, layer in token_rows.iter_layers(self._adapted)

@@ -36,7 +36,7 @@ from thinwire.app.tasks.replies import ReplyReader
 from thinwire.app.train import out_of_memory
 from thinwire.app.train.answering import report_missing_cache
 from thinwire.app.train.build import build_transports
-from thinwire.app.train.checkpoint.resume import fetch_entries, first_replica_shards
+from thinwire.app.train.checkpoint.loading import fetch_entries, first_replica_shards
 from thinwire.app.train.checkpoint.run_data import has_learned_images
 from thinwire.app.train.first_weights import fetch_adapter
 from thinwire.app.train.images import encode_images
@@ -244,7 +244,9 @@ def _load_stage(
 
     base = copy_weights()  # Adapters begin with values that change nothing.
     if latest:
-        entries = fetch_entries(tensors, first_replica_shards(latest), place.rank, with_state=False)
+        entries = fetch_entries(
+            config, tensors, first_replica_shards(latest), place.rank, with_state=False
+        )
         weights.copy_values(entries, tensors)
     elif config.lora.adapter:
         weights.copy_values(fetch_adapter(config, tensors, place.rank), tensors)

@@ -43,7 +43,7 @@ from thinwire.app.tasks.registry import task_of
 from thinwire.app.train import out_of_memory
 from thinwire.app.train.build import Run, build_run
 from thinwire.app.train.checkpoint.checkpoints import Checkpoints
-from thinwire.app.train.checkpoint.resume import fetch_entries
+from thinwire.app.train.checkpoint.loading import fetch_entries
 from thinwire.app.train.evaluation import evaluate
 from thinwire.app.train.place import RankPlace
 from thinwire.app.train.report.journal import Journal
@@ -85,7 +85,7 @@ def compensate_run(config: Config, folder: Path, options: Namespace) -> int:
         run_config = ResolvedConfig.freeze(config, plan=plan, ref=Config.ref)
         run = build_run(run_config, data, place, temporary)
         tensors = run.model.named_tensors(run.stages)
-        run.load_state(fetch_entries(tensors, dict(enumerate(shards)), 0))
+        run.load_state(fetch_entries(run.config, tensors, dict(enumerate(shards)), 0))
         return run
 
     def record_score(name: str, run: Run) -> None:

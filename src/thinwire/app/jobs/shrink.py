@@ -17,6 +17,7 @@ from thinwire.app.config import by_name, spelling
 from thinwire.app.config.choices import Arrangement
 from thinwire.app.config.config import KINDS, LANGUAGE, VISION, Config, ConfigError
 from thinwire.app.config.model_kind import BUILT_IN
+from thinwire.app.config.spelling import KEPT
 from thinwire.app.data.files import to_absolute
 from thinwire.app.export import export
 from thinwire.app.planning.resolve.device import select_device
@@ -24,7 +25,6 @@ from thinwire.app.planning.resolve.machine import check_machine
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.runs import inference_settings, result
 from thinwire.app.runs.new_folder import atomic_folder
-from thinwire.app.runs.stored_settings import KEPT
 from thinwire.app.tasks.batches import Batch, epoch_order
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train import out_of_memory
@@ -92,7 +92,7 @@ def _load_source_model(
         if is_inherited and setting.get_value(run) not in (None, ()):
             values[setting.name] = setting.get_value(run)
     values.update(overrides)
-    weights = export.open_weights(result.find_shards(folder))
+    weights = export.open_weights(run, result.find_shards(folder))
     if KINDS[run.model.kind] == VISION:
         return values | {"model.path": run.model.path}, weights
     export.write_for_transformers(run, weights, "hf", folder, scratch)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from thinwire.app.config.config import ConfigError
-from thinwire.app.config.spelling import CONFIG_FILE, read_toml
+from thinwire.app.runs import migration
 from thinwire.app.runs.new_folder import discard_temporary
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -97,7 +97,7 @@ def _discard_partial_export(folder: Path, command: Command) -> str:
     A run removes ``export_to`` from its settings once the export and the upload are done.
     """
     try:
-        out = read_toml(folder / CONFIG_FILE).get("export_to")
+        out = migration.read_settings(folder).get("export_to")
     except ConfigError:
         return ""
     if out is None:

@@ -16,9 +16,10 @@ from typing import Any, NamedTuple
 
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.model_kind import get_model_source, read_model_file, read_model_json
+from thinwire.app.config.spelling import KEPT
 from thinwire.app.runs import run_exports
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.runs.stored_settings import IMAGES, KEPT
+from thinwire.app.runs.stored_settings import IMAGES
 from thinwire.utils.disk import write_json
 
 CHAT_FILE = "thinwire_chat.json"

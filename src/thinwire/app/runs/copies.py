@@ -17,6 +17,7 @@ from typing import Any
 
 from thinwire.app.config import spelling
 from thinwire.app.config.config import ConfigError
+from thinwire.app.runs import migration
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.new_folder import link_or_copy
 from thinwire.app.runs.run_info import RunInfo
@@ -89,7 +90,7 @@ def _take_own_places(run: StoredRun, typed: Mapping[str, Any]) -> str:
         raise ConfigError(
             f"{folder} is in use by a run in progress; wait until it ends, or stop it"
         )
-    stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
+    stored = migration.read_settings(folder)
     entries: dict[str, Any] = {}
     changes: dict[str, Any] = {"checkpoint.dir": None, "push": None}
     effects = []
@@ -108,7 +109,6 @@ def _take_own_places(run: StoredRun, typed: Mapping[str, Any]) -> str:
     if not run.has_joined:  # The starting machine names the branch of the others.
         entries["branch"] = f"{info.branch}-{secrets.token_hex(4)}"
     if any(stored.get(name) != value for name, value in changes.items()):
-        # The settings that an earlier release did not have must not get today's defaults.
         write_atomically(folder / spelling.CONFIG_FILE, spelling.format_toml(stored | changes))
     # This comes last, since the folder no longer counts as a copy then.
     RunInfo.update(

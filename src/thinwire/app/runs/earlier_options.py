@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.spelling import CONFIG_FILE
-from thinwire.app.runs.run_info import RUN_FILE
-from thinwire.utils.disk import write_atomically, write_json
+from thinwire.app.runs import migration
+from thinwire.utils.disk import write_atomically
 
 #: These follow from the options of a command, and are written before the ranks have checked them.
 _ENTRIES = (
@@ -28,12 +27,12 @@ class EarlierOptions:
         self._settings = b""
         with contextlib.suppress(*_DAMAGE):  # The ranks refuse a damaged folder.
             self._settings = (folder / CONFIG_FILE).read_bytes()
-            self._entries = self._read_entries()
+            self._entries = migration.read_entries(self._folder)
 
     def restore(self) -> None:
         """Record them again, unless the ranks have accepted others since."""
         with contextlib.suppress(*_DAMAGE):  # The refusal is the error to show.
-            now = self._read_entries()
+            now = migration.read_entries(self._folder)
             # A run that has not begun has nothing to return to.
             if not self._entries.get("steps") or now.get("attempt") != self._entries.get("attempt"):
                 return
@@ -44,11 +43,7 @@ class EarlierOptions:
                 else:
                     restored.pop(name, None)
             if restored != now:
-                write_json(self._folder / RUN_FILE, restored)
+                migration.replace_entries(self._folder, restored)
             # Measuring the machines again stores the settings early.
             if (self._folder / CONFIG_FILE).read_bytes() != self._settings:
                 write_atomically(self._folder / CONFIG_FILE, self._settings)
-
-    def _read_entries(self) -> dict[str, Any]:
-        """Return the entries of ``run.json`` as they are stored, without any defaults."""
-        return dict(json.loads((self._folder / RUN_FILE).read_bytes()))

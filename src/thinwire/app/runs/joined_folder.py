@@ -13,7 +13,8 @@ from pathlib import Path
 import xxhash
 
 from thinwire.app.config.config import ConfigError
-from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
+from thinwire.app.runs.migration import RUN_FILE
+from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.app.runs.stored_run import CLAIM
 from thinwire.utils import confinement
 from thinwire.utils.console.words import is_disk_full

@@ -11,6 +11,7 @@ from typing import Any
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.spelling import CONFIG_FILE, to_toml
 from thinwire.app.data import files
+from thinwire.app.runs import migration
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.runs.stored_settings import name_base
 from thinwire.utils import running
@@ -109,6 +110,8 @@ def write_config(folder: Path, config: Config) -> None:
         )
     if data.validation_path:
         overrides["data.validation"] = files.to_absolute(data.validation_path)
+    # A machine that has joined migrates here, where it gets the settings of the starting one.
+    migration.migrate_folder(folder)
     write_atomically(folder / CONFIG_FILE, to_toml(config, overrides))
 
 

@@ -16,7 +16,8 @@ from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.model_kind import read_model_file
 from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.runs import stored_settings
-from thinwire.app.runs.run_info import RUN_FILE, RunInfo
+from thinwire.app.runs.migration import RUN_FILE
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils import confinement
 from thinwire.utils.console.errors import blame

@@ -18,15 +18,15 @@ from typing import Any
 from thinwire import ranks
 from thinwire.app.config import by_name, plugins
 from thinwire.app.config.config import Config, ConfigError, PlanConfig
-from thinwire.app.config.spelling import BASE_ROWS, CONFIG_FILE, to_toml
+from thinwire.app.config.spelling import BASE_ROWS, CONFIG_FILE, KEPT, to_toml
 from thinwire.app.runs import out_folder
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.held_out import HELD_OUT
 from thinwire.app.runs.kept_data import KEPT_DATA
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES
-from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
+from thinwire.app.runs.migration import RUN_FILE
+from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.app.runs.stored_run import StoredRun
-from thinwire.app.runs.stored_settings import KEPT
 from thinwire.utils.console.details import DETAILS_FILE
 from thinwire.utils.lock import LOCK_FILE, FolderInUseError, FolderLock, is_held
 

@@ -1,4 +1,4 @@
-"""Reads and writes ``run.json``, which has the state of a run on one machine."""
+"""Gives types to the entries of ``run.json``, which has the state of a run on one machine."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from typing import Any
 
 from thinwire.app.config.choices import Arrangement
 from thinwire.app.config.given import Given
+from thinwire.app.runs import migration
+from thinwire.app.runs.migration import RUN_FILE
 from thinwire.utils.console.errors import ConfigError
-from thinwire.utils.disk import patiently, write_json
 from thinwire.utils.json_records import get_field_types, parse_value
 
-RUN_FILE = "run.json"
 #: The id of a temporary folder that stands in for a run, so that a mere model can be used.
 STAND_IN = "stand-in"
 
@@ -73,10 +73,11 @@ class _RunState:
 class RunInfo(_RunState):
     """The entries of ``run.json``.
 
-    An entry has its default if it is missing, as in the runs of earlier releases. Those that are
-    not in ``_RunState`` also have it if they are damaged.
+    An entry has its default until it is recorded. Those that are not in ``_RunState`` also have it
+    if they are damaged.
 
     Attributes:
+        format: The version of the format of the run's folder.
         run: The run's id, a random number.
         started: The Unix time at which the run began.
         records: The number of ``chats``, ``pairs`` or ``texts``, and how many are ``held_out``.
@@ -99,7 +100,6 @@ class RunInfo(_RunState):
         home: The arrangement to which the run returns when all its machines are back. Each setting
             is stored under the last part of its name, beside the ``order`` of the present machines.
             It is empty if the arrangement was chosen by measuring.
-        layout: Earlier releases stored this instead of ``given`` and ``home``.
         arrange: The request to measure the machines before the first step.
         placement: The ``number`` of the present arrangement, the step after which it began
             (``after_step``), and the ``owners`` of its slots. Each owner has an ``id``, a ``host``
@@ -131,6 +131,7 @@ class RunInfo(_RunState):
             scores.
     """
 
+    format: int = migration.FORMAT
     path: str = ""
     branch: str = ""
     borrowed: Sequence[str] = ()
@@ -141,7 +142,6 @@ class RunInfo(_RunState):
     placement: Placement = Placement()
     folder_id: str = ""
     arrange: Any = None
-    layout: Mapping[str, Any] | None = None
     plan: Mapping[str, Any] = field(default_factory=dict)
     export_to: str | None = ""
     result_on: str | None = None
@@ -171,7 +171,7 @@ class RunInfo(_RunState):
         Raises:
             ConfigError: The file can't be read or, if ``is_strict``, a run could not go on with it.
         """
-        info, is_intact = _parse_info(_read_file(folder), folder)
+        info, is_intact = _parse_info(json.dumps(migration.read_entries(folder)))
         if is_strict and not is_intact:
             raise ConfigError(f"{folder / RUN_FILE} is damaged")
         return info
@@ -186,12 +186,13 @@ class RunInfo(_RunState):
     @staticmethod
     def create(folder: Path, run_id: str | None = None, **entries: Any) -> None:
         """Write the file of a run with this id, or with a new one. Raises OSError."""
-        _write_entries(folder, {"run": run_id or secrets.token_hex(8), "parts": []}, entries)
+        identity = {"run": run_id or secrets.token_hex(8), "parts": []}
+        migration.create_entries(folder, identity | _to_json(entries))
 
     @staticmethod
     def update(folder: Path, **entries: Any) -> None:
         """Replace some entries, and keep all others, also unknown ones. Raises OSError."""
-        _write_entries(folder, _parse_entries(_read_file(folder), folder), entries)
+        migration.update_entries(folder, _to_json(entries))
 
     @classmethod
     def record_launch(cls, folder: Path, **entries: Any) -> None:
@@ -207,9 +208,9 @@ class RunInfo(_RunState):
 
 
 @functools.lru_cache(maxsize=8)  # A coordinator reads the same file several times a second.
-def _parse_info(content: bytes, folder: Path) -> tuple[RunInfo, bool]:
+def _parse_info(content: str) -> tuple[RunInfo, bool]:
     """Return the intact entries of a file, and whether a run can go on with them."""
-    stored = _parse_entries(content, folder)
+    stored = json.loads(content)
     values = {}
     for name, kind in get_field_types(RunInfo).items():
         with contextlib.suppress(KeyError, TypeError):
@@ -222,25 +223,6 @@ def _parse_info(content: bytes, folder: Path) -> tuple[RunInfo, bool]:
     return info, bool(info.run) and has_paths and has_pairs and has_threads and not damaged
 
 
-def _read_file(folder: Path) -> bytes:
-    try:
-        return patiently((folder / RUN_FILE).read_bytes)
-    except FileNotFoundError:
-        raise ConfigError(f"{folder} is no run folder: it has no {RUN_FILE}") from None
-    except OSError as error:
-        raise ConfigError(f"can't read {folder / RUN_FILE}: {error.strerror}") from None
-    except ValueError:
-        raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
-
-
-def _parse_entries(content: bytes, folder: Path) -> dict[str, Any]:
-    try:
-        # A number that is not finite could not be written again.
-        return {**json.loads(content, parse_constant=lambda word: None)}
-    except (ValueError, TypeError, RecursionError):
-        raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
-
-
-def _write_entries(folder: Path, stored: dict[str, Any], entries: Mapping[str, Any]) -> None:
+def _to_json(entries: Mapping[str, Any]) -> dict[str, Any]:
     values = dataclasses.asdict(RunInfo(**entries))  # This refuses a name that is no entry.
-    write_json(folder / RUN_FILE, stored | {name: values[name] for name in entries})
+    return {name: values[name] for name in entries}

@@ -13,15 +13,14 @@ from typing import Any
 
 from thinwire.app.config import by_name, plugins, spelling
 from thinwire.app.config.config import KINDS, PRETRAINED, Config, ConfigError
+from thinwire.app.config.spelling import KEPT
+from thinwire.app.runs import migration
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.runs.stored_settings import KEPT, complete_old_settings, is_early_export
 from thinwire.utils.console.words import printable, shell_line
 from thinwire.utils.disk import write_json
 
 #: The run folder of a machine that has joined has this subfolder.
 CLAIM = ".joined"
-#: Under earlier releases, that of the machine that has started a run for others had this file.
-OLD_KEY_FILE = "key"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,7 +53,7 @@ class StoredRun:
     @property
     def has_invited(self) -> bool:
         """Whether this machine has started the run for others to join."""
-        return self.info.meeting is not None or (self.folder / OLD_KEY_FILE).exists()
+        return self.info.meeting is not None
 
     @property
     def is_result_elsewhere(self) -> bool:
@@ -79,7 +78,7 @@ class StoredRun:
         noted = self.info.command
         if noted in ("finetune", "start", "train"):
             return noted
-        return "start" if self.has_invited else "train"  # Earlier releases did not note it.
+        return "start" if self.has_invited else "train"  # The usual one is not noted.
 
     @property
     def resume_command(self) -> str:
@@ -164,7 +163,7 @@ class StoredRun:
             values["model.path"] = str(self.folder / KEPT)
         if KINDS[values.get("model.kind", "gpt")] in PRETRAINED and self.kept_files:
             values[by_name.KEPT_FILES] = self.kept_files
-        # Earlier releases have recorded the commit only in run.json.
+        # The weights that the run has read count, whichever its settings name.
         commit = self.base_identity.get("commit")
         if isinstance(commit, str):
             values["model.commit"] = commit
@@ -177,7 +176,7 @@ class StoredRun:
                 f"{option}{self.folder} is not a run folder: it has no {path.name}; name the "
                 "--out folder of a run"
             )
-        values = complete_old_settings(spelling.read_toml(path))
+        values = migration.read_settings(self.folder)
         if "plugin" in values:  # No command may come upon the code that a stranger has named.
             values["plugin"] = tuple(
                 x for x in values["plugin"] if plugins.is_allowed(self.info.run, x)
@@ -189,7 +188,7 @@ class StoredRun:
 
         Errors begin with the ``option`` that has named the folder.
         """
-        for file in spelling.read_toml(self.folder / spelling.CONFIG_FILE).get("plugin", ()):
+        for file in migration.read_settings(self.folder).get("plugin", ()):
             subject = f"{option}{self.folder}: its plugin {printable(file)}"
             if not os.path.isfile(file):  # noqa: PTH113  The name may be too long for Path.
                 if not may_be_missing:
@@ -234,7 +233,7 @@ class StoredRun:
         """Return the number of blocks that each rank has held, if the run has recorded that."""
         try:
             return [int(rank["blocks"]) for rank in self.info.machines["ranks"]]
-        except (LookupError, TypeError, ValueError):  # Earlier releases did not record them.
+        except (LookupError, TypeError, ValueError):  # The run has not begun.
             return []
 
     def count_blocks(self, config: Config) -> int:
@@ -263,10 +262,10 @@ class StoredRun:
         noted = self.info.export_to
         if noted != "":
             return None if noted is None else str(self.folder / noted)
-        # The run has not begun, or it is one of an earlier release. ``finetune`` names it so.
-        own = self.folder / ("adapter" if values.get("lora.rank") else "export")
         if values.get("export_to") is None:
-            return str(own) if is_early_export(own) else None
+            return None
+        # The run has not begun. ``finetune`` names its export so.
+        own = self.folder / ("adapter" if values.get("lora.rank") else "export")
         stored = Path(values["export_to"])
         # The folder above was the run's, but the run has moved or is resumed from another place.
         has_moved = stored.name == own.name and not stored.parent.exists()

@@ -1,4 +1,4 @@
-"""Interprets the settings that runs have stored, also those of earlier releases."""
+"""Interprets the settings that runs have stored."""
 
 from __future__ import annotations
 
@@ -8,22 +8,11 @@ from typing import Any
 
 from thinwire.app.config import spelling
 from thinwire.app.config.config import Config
+from thinwire.app.config.spelling import KEPT
+from thinwire.app.runs import migration
 
-KEPT = "model"  # in the folder of a pretrained model's run: its configuration and tokenizer
-BASE_DEFAULTS = "base_template_defaults.json"  # beside those: the defaults before the run's own
+BASE_DEFAULTS = "base_template_defaults.json"  # in KEPT: the defaults before the run's own
 IMAGES = ".images.json"  # A run keeps no copy of its images, but can name one that has changed.
-
-
-def complete_old_settings(values: dict[str, Any]) -> dict[str, Any]:
-    """Complete the settings of a stored run with those that its release did not have."""
-    if values.get("model.kind") == "causal-lm":
-        # Sharing changes the rows that links have cached, and a bound changes their bits.
-        values = {"pipeline.share_prefix": False, "plan.max_kl": None} | values
-        values = {"data.estimate_lengths": True} | values
-    if "data.rules" in values:
-        return values
-    # The first release had no data rules, and it summed tied gradients without compression.
-    return {"data.rules": 1, "plan.tied": "raw"} | values
 
 
 def is_early_export(out: Path) -> bool:
@@ -45,7 +34,7 @@ def name_base(source: str) -> str:
     """Return the path or id of a model, and for a run's copy of its files that of the original."""
     if not is_kept(source):
         return source
-    stored = spelling.read_toml(Path(source).with_name(spelling.CONFIG_FILE))
+    stored = migration.read_settings(Path(source).parent)
     return str(stored.get("model.path", source))
 
 

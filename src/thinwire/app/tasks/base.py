@@ -23,8 +23,6 @@ from thinwire.app.tasks.limits import IGNORED as IGNORED
 from thinwire.utils.console.words import printable
 
 NO_LIMIT = 1 << 30  # the positions of a model that takes texts of any length
-#: Before the name of a trained tensor, this names a copy of the value with which the run began.
-INITIAL_PREFIX = "initial."
 
 if TYPE_CHECKING:
     import numpy as np

@@ -17,7 +17,7 @@ from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.train.bad_steps import BadSteps
 from thinwire.app.train.build import Run
 from thinwire.app.train.checkpoint.checkpoints import Checkpoints
-from thinwire.app.train.checkpoint.resume import load_weights
+from thinwire.app.train.checkpoint.loading import load_weights
 from thinwire.app.train.examples import BeforeAfterAnswers
 from thinwire.app.train.final_validation import FinalValidation
 from thinwire.app.train.report.journal import Journal
@@ -104,7 +104,7 @@ def _load_best_model(
     """Load the weights that had the lowest validation loss, if they were saved (collective)."""
     best, _ = find_checkpoint(run_folder, run.place.rank, run.place.world_size)
     if best is not None and best.key.step == journal.best.step:
-        load_weights(run, run_folder, best)
+        load_weights(run, best)
         # The first machine asks each other one for the shards of the ranks that it has now.
         shard = best.shards.get(run.place.rank)
         is_in_place = shard is not None and _has_present_ranks(run, shard)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from thinwire import ranks
 from thinwire.app.config.config import Config
 from thinwire.app.runs.checkpoint import weights
-from thinwire.app.tasks.base import INITIAL_PREFIX
+from thinwire.app.runs.checkpoint.weights import INITIAL_PREFIX
 from thinwire.app.train.build import Run
 
 

@@ -30,7 +30,7 @@ def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, 
     local = {
         "host": socket.gethostname(),
         "digest": data.sha256,
-        "earlier": next(iter(config.data.earlier_digests), data.sha256),
+        "earlier": config.data.earlier_digests,
         "count": split.training.epoch_size,
         "rotation": rotation and dataclasses.asdict(rotation),
         "targets": [*map(split.training.count_targets, indices)],
@@ -52,7 +52,7 @@ def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, 
         config.data,
         own_targets=[peer["targets"] for peer in replicas],
         own_rotations=[peer["rotation"] for peer in replicas],
-        earlier_digests=[_join_digests(peer["earlier"] for peer in replicas)],
+        earlier_digests=sorted(set.intersection(*({*peer["earlier"]} for peer in replicas))),
     )
     parallel = dataclasses.replace(config.parallel, shares=shares)
     config = ResolvedConfig.freeze(config, data=pooled, parallel=parallel)

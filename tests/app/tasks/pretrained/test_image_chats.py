@@ -21,8 +21,8 @@ from tests.app.tasks.pretrained.image_runs import (
 )
 from tests.models import seeing
 from thinwire.app.config.config import ConfigError
+from thinwire.app.config.spelling import KEPT
 from thinwire.app.planning.resolve.images import suit_images
-from thinwire.app.runs.stored_settings import KEPT
 from thinwire.app.tasks.pretrained import sample_file
 from thinwire.app.tasks.pretrained.image_chats.store import RowStore
 from thinwire.app.tasks.registry import task_of

@@ -14,6 +14,7 @@ from thinwire.app.config import by_name
 from thinwire.app.config.address import find_address
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.paths import check_paths
+from thinwire.app.config.spelling import KEPT
 from thinwire.app.data.files import expand_glob
 from thinwire.app.launch.agent import leftovers, versions
 from thinwire.app.launch.agent.agent import Agent
@@ -28,7 +29,6 @@ from thinwire.app.planning.resolve import device
 from thinwire.app.runs import kept_data
 from thinwire.app.runs.joined_folder import JoinedFolders
 from thinwire.app.runs.stored_run import StoredRun
-from thinwire.app.runs.stored_settings import KEPT
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address
 from thinwire.utils import foreign_code, hub_requests
@@ -103,7 +103,7 @@ class Guest(Agent):
             pair_id = pairs.make_pair_id(machine_id)
             self.send("badge", badge=pairs.make_badge(pair_id, self._run_key))
         offered = {*greeting["settings"], "pipeline.microbatches"}  # Their size may replace it.
-        offered.discard(by_name.KEPT_FILES)
+        offered -= {by_name.KEPT_FILES, *by_name.list_facts()}
         differing = offered ^ {entry.name for entry in by_name.iter_settings()}
         if differing:
             name = min(differing)

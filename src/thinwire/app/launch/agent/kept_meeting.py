@@ -14,8 +14,9 @@ from pathlib import Path
 
 from thinwire.app.config.address import is_here, parse
 from thinwire.app.launch.pairing import pairs
-from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
-from thinwire.app.runs.stored_run import OLD_KEY_FILE
+from thinwire.app.runs import migration
+from thinwire.app.runs.migration import RUN_FILE
+from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.utils.config_folder import find_config_folder
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.screen import notify
@@ -23,7 +24,6 @@ from thinwire.utils.console.words import shell_line
 from thinwire.utils.disk import make_private_folder, write_atomically
 from thinwire.utils.json_records import parse_record
 
-_OLD_TOKEN_FILE = "relay-token"
 _DAMAGE = (OSError, ValueError, LookupError, TypeError, RuntimeError)
 
 
@@ -82,21 +82,14 @@ def check_address(folder: Path, option: str, address: str) -> None:
     )
 
 
-def remove_old_secrets(folder: Path) -> None:
-    """Take the secrets that an earlier release has written out of a run folder.
+def remove_secrets(folder: Path) -> None:
+    """Take any secret out of a run folder. The token of a relay is kept here instead."""
 
-    Its token is kept. Its key is not, since a stranger may have written or read it.
-    """
-    with contextlib.suppress(*_DAMAGE):
-        secret = json.loads((folder / _OLD_TOKEN_FILE).read_bytes())
+    def keep_token(relay: str, token: str) -> bool:
         kept = read_kept(folder)
-        tokens = {str(secret["relay"]): str(secret["token"]), **kept.tokens}
-        if _write_kept(folder, dataclasses.replace(kept, tokens=tokens)):
-            (folder / _OLD_TOKEN_FILE).unlink()
-    with contextlib.suppress(*_DAMAGE):
-        if (folder / OLD_KEY_FILE).exists() and RunInfo.read(folder).meeting is None:
-            RunInfo.update(folder, meeting={})  # Only the key has told that others could join.
-        (folder / OLD_KEY_FILE).unlink()
+        return _write_kept(folder, dataclasses.replace(kept, tokens={relay: token, **kept.tokens}))
+
+    migration.remove_secrets(folder, keep_token)
 
 
 def normalize_address(address: str) -> str:

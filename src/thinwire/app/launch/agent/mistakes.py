@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from thinwire.app.config.config import ConfigError
-from thinwire.app.config.spelling import CONFIG_FILE, read_toml
+from thinwire.app.config.spelling import CONFIG_FILE, read_tables
 from thinwire.app.launch.local import launcher
 from thinwire.app.launch.messages import print_exit_reason
 
@@ -56,7 +56,7 @@ def _find_address(argv: Sequence[str]) -> str | None:
             file = path / CONFIG_FILE if path.is_dir() else path
             if not file.is_file():
                 continue
-            address = read_toml(file).get("address")
+            address = read_tables(file).get("address")
             if address:
                 return str(address)
     return None

@@ -16,10 +16,11 @@ from typing import NamedTuple
 
 import xxhash
 
-from thinwire.app.config.spelling import CONFIG_FILE, read_toml
+from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.launch.agent.leftovers import count_bytes
 from thinwire.app.launch.pairing.pairs import Pair
 from thinwire.app.launch.transfer.inputs import RECEIVED
+from thinwire.app.runs import migration
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import CLAIM, StoredRun
 from thinwire.utils.console.errors import ConfigError
@@ -94,7 +95,7 @@ def is_result_elsewhere(folder: Path, record: Record) -> bool:
 def _is_copied(folder: Path) -> bool:
     """Return whether the starting machine copies the checkpoints in a run folder."""
     with contextlib.suppress(ConfigError):
-        return bool(read_toml(folder / CONFIG_FILE).get("checkpoint.copy", True))
+        return bool(migration.read_settings(folder).get("checkpoint.copy", True))
     return not (folder / CONFIG_FILE).exists()  # A machine that has not trained has no settings.
 
 

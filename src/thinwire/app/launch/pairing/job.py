@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.spelling import KEPT
 from thinwire.app.launch.agent import leftovers
 from thinwire.app.launch.agent.joiner import Joiner
 from thinwire.app.launch.job import Job, RunOffer
@@ -19,7 +20,6 @@ from thinwire.app.launch.pairing.job_process import Ending, report_ending
 from thinwire.app.launch.transfer.inputs import download_dir, expected_files
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.run_info import STAND_IN, RunInfo
-from thinwire.app.runs.stored_settings import KEPT
 from thinwire.utils import confinement, running
 from thinwire.utils.console import status_line
 from thinwire.utils.json_records import parse_record

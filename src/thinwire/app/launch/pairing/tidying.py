@@ -21,7 +21,7 @@ from thinwire.app.launch.pairing.folders import JOBS, Record
 from thinwire.app.launch.pairing.options import Limits
 from thinwire.app.launch.protocol.conversation import partial_path
 from thinwire.app.launch.transfer.inputs import RECEIVED
-from thinwire.app.runs.run_info import RUN_FILE
+from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.stored_run import CLAIM
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.lock import LOCK_FILE

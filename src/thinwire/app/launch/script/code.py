@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path, PurePath
 
 from thinwire.app.config.config import ConfigError
-from thinwire.app.runs.run_info import RUN_FILE, RunInfo
-from thinwire.app.runs.stored_run import OLD_KEY_FILE, StoredRun
+from thinwire.app.runs import migration
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.units import bytes_text
@@ -92,7 +92,7 @@ def _resolve_inside(folder: Path, requested: Path) -> Path:
 
 def _find_private_ancestor(path: Path, root: Path, is_run: Callable[[Path], bool]) -> Path | None:
     """Return the hidden file or folder, the run folder or the key that ``path`` is or lies in."""
-    if path == root / OLD_KEY_FILE and is_run(root):
+    if path.parent == root and migration.is_secret(path):
         return path
     current = root
     for part in path.relative_to(root).parts:
@@ -108,8 +108,8 @@ def _is_run_folder(folder: Path) -> bool:
 
     with contextlib.suppress(ConfigError):
         return bool(RunInfo.read(folder))
-    # Other programs write a run.json too, but a damaged run still has its key.
-    return (folder / RUN_FILE).exists() and StoredRun(folder).has_invited
+    # Other programs write a run.json too, so a damaged run is told by a secret that it may have.
+    return migration.has_secrets(folder)
 
 
 def _list_git_files(folder: Path) -> list[Path]:

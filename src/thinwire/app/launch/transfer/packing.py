@@ -61,7 +61,7 @@ class TensorEntry(NamedTuple):
 
 def has_untied_head(config: Config, has_data: bool) -> bool:
     """Return whether a run unties the head of its model, which only all shards together tell."""
-    if is_kept(config.model.source):
+    if not config.model.may_untie_head or is_kept(config.model.source):
         return False
     # A job with data has the model's facts already. Finding them takes longer than the test below.
     if has_data and not load_facts(config).has_ties:

@@ -9,7 +9,6 @@ Nothing here imports torch.
 
 from __future__ import annotations
 
-import contextlib
 import enum
 from collections.abc import Mapping
 from dataclasses import replace
@@ -24,7 +23,9 @@ from thinwire.app.config.given import Given
 from thinwire.app.config.requests import ArrangeRequest, Rearrangement
 from thinwire.app.planning.resolve import budgets
 from thinwire.app.planning.resolve.kept_layout import LAYOUT, read_layout
-from thinwire.app.runs.run_info import RUN_FILE, RunInfo
+from thinwire.app.runs import migration
+from thinwire.app.runs.migration import RUN_FILE
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.json_records import parse_record
 
@@ -34,7 +35,7 @@ FOR_NEXT = Role.PLACEMENT | Role.MEMORY
 _PATHS = by_name.list_path_names(
     PathKind.DATA, PathKind.WEIGHTED_DATA, PathKind.INPUT, PathKind.FIRST_INPUT
 )
-#: Every run has had these filled in, so nothing shows whether an older one was given them.
+#: Every run has these filled in, so its settings do not show whether it was given them.
 _FILLED_IN = (
     *("nproc", "nprocs", "pipeline.stages", "pipeline.stages_per_rank"),
     *("pipeline.schedule", "pipeline.first_ahead"),
@@ -66,7 +67,7 @@ def read_given(folder: Path, config: Config) -> tuple[Given, Arrangement]:
     given = info.given
     home = info.home
     if given is None:
-        given, home = guess_given(info, config)
+        given = _guess_given(config)
     try:
         by_name.build(_check_types(Arrangement.from_settings(given)).settings)
         is_shrunk = home and len(home.processes) > len(home.order) == (config.machines or 1)
@@ -83,29 +84,15 @@ def _check_types(arrangement: Arrangement) -> Arrangement:
     return parse_record(Arrangement, vars(arrangement))
 
 
-def guess_given(info: RunInfo, config: Config) -> tuple[Given, Arrangement | None]:
-    """Guess what was given to a run of a release up to 3cc7fdf6, and read its home if it has one.
+def _guess_given(config: Config) -> Given:
+    """Return what counts as given in a folder that has only the settings, as a second machine's.
 
-    Those stored a mixture of given and chosen settings. All count as given, but default budgets
-    and the settings that every run has had filled in.
+    That is their arrangement, except default budgets and the settings that are filled in.
     """
-    given = Given(by_name.to_values(config))
-    home = None
-    with contextlib.suppress(AttributeError, LookupError, TypeError, ValueError):
-        stored = info.layout or {**info.arrange, "settings": info.arrange["values"]}
-        chosen = _check_types(Arrangement.from_settings(stored["settings"]))
-        chosen = chosen.select(FOR_NEXT | Role.TRAFFIC)
-        if stored.get("processes"):
-            home = chosen.place_on(dict(enumerate(stored["processes"])))
-            home = _check_types(replace(home, order=stored["homes"]))
-            given = Given(chosen.settings)
-        else:
-            home = Arrangement()
-            given = Given(chosen.settings, arrange="all" if stored.get("uses_all") else "auto")
-    asked = Arrangement.from_settings(given)
+    asked = Arrangement.from_settings(by_name.to_values(config))
     if _has_default_budgets(asked):
         asked = asked.select(~Role.CODECS)
-    return replace(given, settings=asked.settings).drop(_FILLED_IN), home
+    return Given(asked.settings).drop(_FILLED_IN)
 
 
 def _has_default_budgets(arrangement: Arrangement) -> bool:
@@ -160,7 +147,7 @@ def read_first_request(
     if info.steps or info.arrange is None:
         return None
     try:
-        first = parse_record(ArrangeRequest, _convert_released_request(info.arrange))
+        first = parse_record(ArrangeRequest, info.arrange)
         written = {name: value for name, value in first.given.items() if value is not None}
         settings = {**first.given, **spelling.convert_values(written, folder)}
     except (AttributeError, LookupError, TypeError, ValueError):
@@ -171,7 +158,7 @@ def read_first_request(
         settings |= allowed
     given = replace(first.given, settings=settings).add(typed)
     given = _set_arrange(given, arrange or given.arrange)
-    stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
+    stored = migration.read_settings(folder)
     others = {**first.recipe.others, **{name: stored[name] for name in _PATHS if name in stored}}
     export_to = StoredRun(folder).find_export({**given, **others, **first.recipe.settings})
     others |= {name: stored.get(name) for name in ("checkpoint.dir", "push")}  # A copy has none.
@@ -180,21 +167,6 @@ def read_first_request(
     # The default learning rate follows the rank and the optimizer, which may be typed now.
     recipe = replace(first.recipe, others=others).defer_to(others).fill(given, lr=None)
     return ArrangeRequest(given, recipe, Arrangement.for_machines(given, machines))
-
-
-def _convert_released_request(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a request in today's form. Releases up to 3cc7fdf6 stored all its settings as one."""
-    if "values" not in stored:
-        return stored
-    arrange = "all" if stored.get("uses_all") else "auto"
-    given = Given(arrange=arrange).add(stored["values"])
-    recipe = vars(Recipe.from_settings(given)) | {"reasons": stored["lines"]}
-    recipe |= {name: stored[name] for name in ("prefers_bf16", "fewer_targets") if name in stored}
-    if stored.get("open_batch"):
-        _, recipe["samples"], *_, sets_eval_steps = stored["open_batch"]
-        chosen = ["train.batch", "train.eval_steps"] if sets_eval_steps else ["train.batch"]
-        given = given.drop(chosen)
-    return {"given": vars(given), "recipe": recipe, "arrangement": {}}
 
 
 def find_obstacle(config: Config) -> str | None:

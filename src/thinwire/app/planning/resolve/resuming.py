@@ -98,7 +98,7 @@ def _check_typed_settings(
 def _read_earlier_given(folder: Path, before: Config) -> Given:
     """Return what the earlier commands of a run have given."""
     given, _ = read_given(folder, before)
-    # The file may be damaged, or have been written by a later release.
+    # The file may be damaged.
     given = given.drop({*given} - {entry.name for entry in by_name.iter_settings()})
     # Naming a codec lifts the bound on its harm. The stored settings have the result of that.
     given = given.drop(["plan.forward", "plan.edges"])

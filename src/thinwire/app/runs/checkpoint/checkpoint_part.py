@@ -27,14 +27,15 @@ from typing import Any, NamedTuple
 import xxhash
 
 from thinwire.app.config.spelling import BACKUP
+from thinwire.app.runs import migration
 from thinwire.app.runs.checkpoint.manifest import find_manifest_fault
 from thinwire.app.runs.checkpoint.weights import MODEL_FILE
+from thinwire.app.runs.migration import FORMAT
 from thinwire.store.flush import flush
 from thinwire.utils.disk import make_private_folder, patiently
 from thinwire.utils.lock import LOCK_FILE
 
 _LOG = logging.getLogger(__name__)
-FORMAT = 1  # of the manifest
 MANIFEST = "manifest.json"
 REFERENCES = "references"  # in a rank's folder: rows that its shards name
 COPY = "copy"  # beside the ranks' folders: all shards of one step, on the machine of thinwire start
@@ -343,6 +344,7 @@ def read_shard(folder: Path) -> Shard:
         raise DamagedError(f"{MANIFEST} is damaged") from None
     if not isinstance(manifest, dict) or digest != _hash_manifest(manifest):
         raise DamagedError(f"{MANIFEST} is damaged: its digest differs")
+    manifest = migration.migrate_manifest(manifest)
     if manifest.get("format") != FORMAT:
         raise DamagedError(f"its format is {manifest.get('format')}, this thinwire reads {FORMAT}")
     problem = find_manifest_fault(manifest)

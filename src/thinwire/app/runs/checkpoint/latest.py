@@ -13,7 +13,8 @@ from typing import Any
 
 from thinwire import ranks
 from thinwire.app.config.config import ConfigError
-from thinwire.app.config.spelling import BACKUP, from_toml
+from thinwire.app.config.spelling import BACKUP
+from thinwire.app.runs import migration
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel, Key, checkpoint_key
 from thinwire.app.runs.run_folder import RunFolder
@@ -73,12 +74,13 @@ def find_checkpoint(
     world_size: int,
     fits: Fits | None = None,
     with_backup: bool = False,
+    step: int = 0,
 ) -> tuple[LatestCheckpoint | None, list[str]]:
     """Return the newest complete checkpoint, and notes on newer incomplete ones (collective).
 
     ``fits``: returns whether a manifest matches this rank's stages; None where only the model is
-    wanted, which is the best one if the run keeps that. Returns None if the run never saved a
-    checkpoint; raises ConfigError if it did, but none is complete, or if training would have to go
+    wanted, which is that of ``step``, or the best one if the run keeps that. Returns None if the
+    run never saved a checkpoint; raises ConfigError if it did, but none is complete, or if training would have to go
     back behind a result of which only the weights are here. ``with_backup`` includes the backup on
     a machine that has joined, which a run in progress may replace at any time.
     """
@@ -88,7 +90,7 @@ def find_checkpoint(
     results = [key for key, shards in visible.shards.items() if shards != usable.shards[key]]
     report = usable.to_json(rank, fits or (lambda manifest: False)) | {
         "committed": run_info.committed,
-        "best": None if fits else run_info.best,
+        "best": None if fits else step or run_info.best,
         "results": results,
         "diverged": run_info.diverged,
     }
@@ -221,7 +223,7 @@ def _find_intact_replica(
 
 def shards_per_replica(shard: checkpoint_part.Shard) -> int:
     """Return how many shards of a checkpoint make one model."""
-    values = from_toml(shard.manifest["config"], shard.folder)
+    values = migration.read_saved_settings(shard.manifest, shard.folder)
     replicas = 1 if values.get("parallel.elastic") else values.get("parallel.data", 1)
     return max(1, int(shard.manifest["world_size"] // replicas))
 

@@ -1,7 +1,7 @@
 """Validate the structure of manifests: a digest detects damage, but not who wrote the file.
 
 Keys:
-    format: The version of the manifest's format.
+    format: The version of the format, as in ``run.json``.
     run, branch, attempt: The ids that ``run.json`` had when the shard was saved.
     step, steps, steps_per_epoch: The saved step, and the steps of the run and of an epoch.
     rank, world_size: The rank that has saved the shard, and the number of ranks.
@@ -85,9 +85,8 @@ _MANIFEST: dict[str, Any] = {
     "journal": {
         "tokens": whole,
         "loss": optional(number),
-        "health": Sometimes(
-            dict.fromkeys(("applied", "sound", "skipped", "in_a_row"), whole) | {"ceiling": number}
-        ),
+        "health": dict.fromkeys(("applied", "sound", "skipped", "in_a_row"), whole)
+        | {"ceiling": number},
         "unvalidated": Sometimes(whole),
         "sent": Sometimes(whole),
         "sent_before": Sometimes(whole),

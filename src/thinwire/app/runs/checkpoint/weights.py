@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +18,13 @@ from torch import Tensor
 
 from thinwire.models.files import open_any_size
 from thinwire.models.tensor_files import read_metadata
+from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.words import counted, printable
 
 MODEL_FILE = "model.safetensors"
 OPTIMIZER_FILE = "optimizer.safetensors"
+#: Before the name of a trained tensor, this names a copy of the value with which the run began.
+INITIAL_PREFIX = "initial."
 _NUMBERS = "numbers"  # in the metadata of an entry's bytes
 
 
@@ -55,6 +59,20 @@ def load_entries(
     optimizer_states = {index: entries[names[id(p)]].state for index, p in enumerate(parameters)}
     state = optimizer.state_dict() | {"state": {i: k for i, k in optimizer_states.items() if k}}
     optimizer.load_state_dict(state)  # moves each tensor to the right device and dtype
+
+
+def check_all_used(stored: Iterable[str], expected: Collection[str]) -> None:
+    """Raise ConfigError if a checkpoint has a tensor for which its model has no place.
+
+    Without that tensor, the model would silently be another one than was trained.
+    """
+    unused = [x for x in stored if x not in expected and not x.startswith(INITIAL_PREFIX)]
+    if unused:
+        raise ConfigError(
+            f"the checkpoint has {counted(len(unused), 'tensor')} for which the run's model has no "
+            f"place, such as {printable(min(unused))}; the model or the settings of LoRA have "
+            "changed since, so put them back"
+        )
 
 
 def copy_values(entries: Mapping[str, Entry], tensors: Mapping[str, Tensor]) -> None:

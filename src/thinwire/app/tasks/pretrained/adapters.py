@@ -60,8 +60,7 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
         return model
     if lora.layout is not None:
         return _add_lora_from_layout(model, config, adapter_config.parse_layout(lora.layout))
-    trains_new = adds_new_layers
-    new = find_new_layers(model, config) if trains_new else ()
+    new = find_new_layers(model, config) if adds_new_layers else ()
     if defaults_to_all_linear(model, config):
         accepted = choose_default_targets(model, config)
         lora = dataclasses.replace(lora, targets=accepted.targets if accepted else _ALL_LINEAR)

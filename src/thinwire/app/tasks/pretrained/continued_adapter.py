@@ -14,7 +14,7 @@ from torch import Tensor
 from thinwire.app.config.config import KINDS, TEXTS, Config, ConfigError
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.data.conversations import ASSISTANT, USER
-from thinwire.app.runs import run_exports
+from thinwire.app.runs import migration, run_exports
 from thinwire.app.runs.adapter_config import MERGE
 from thinwire.app.runs.base_config import find_differing_entry
 from thinwire.app.runs.stored_run import StoredRun
@@ -61,8 +61,7 @@ def note_edited_base(config: Config) -> None:
     """Say if ``lora.adapter`` comes from a run whose base had another ``config.json``."""
     run = run_exports.find_owner(Path(str(config.lora.adapter)))
     kept = run and StoredRun(run).kept_files
-    # The first releases have kept the file in another layout than their base's.
-    if not (run and kept):
+    if not (run and kept) or migration.has_own_model_layout(run):
         return
     entry = find_differing_entry(read_model_json(kept), read_model_json(config.model.files), True)
     if entry:

@@ -81,7 +81,7 @@ def load_facts(config: Config, scratch: Path | None = None, try_lora: bool = Fal
     source = config.model.files
     with wrap_model_errors(source):
         stored = Files(source).need("config.json").read_bytes()
-    inputs = source, stored, config.model.kind, config.data.rules, config.plugin
+    inputs = source, stored, config.model.kind, config.plugin
     key = hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]
     path = scratch and scratch / f"facts-{key}.json"
     if key not in _KNOWN and path and path.exists():

@@ -58,8 +58,7 @@ def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | No
         hf_config = load_config(source, **changes)
     text = hf_config.get_text_config()
     is_classifier = KINDS[config.model.kind] == CLASSIFIER
-    needs_pad = is_classifier
-    if needs_pad and getattr(text, "pad_token_id", 0) in (None, -1):
+    if is_classifier and getattr(text, "pad_token_id", 0) in (None, -1):
         # A decoder finds the end of a text by this token.
         vocab_size = getattr(text, "vocab_size", None)
         text.pad_token_id = choose_pad_token(load_hf_tokenizer(source), vocab_size)
@@ -115,8 +114,7 @@ def choose_auto_class(config: Config, hf_config: Any) -> Any:
     """Return the auto class of transformers that builds the model of a run."""
     import transformers
 
-    is_multimodal = KINDS[config.model.kind] == CAUSAL and has_vision_tower(hf_config)
-    if is_multimodal:
+    if KINDS[config.model.kind] == CAUSAL and has_vision_tower(hf_config):
         return transformers.AutoModelForImageTextToText  # the checkpoint's own class
     return getattr(transformers, _AUTO_CLASSES[config.model.kind][0])
 
@@ -159,8 +157,9 @@ def untie_head(model: Any, config: Config) -> None:
 
     If the checkpoint is gone, the configuration in the run folder decides.
     """
-    with contextlib.suppress(OSError, ValueError):  # which loading the weights reports
-        untie_as_stored(model, Files(config.model.source))
+    if config.model.may_untie_head:
+        with contextlib.suppress(OSError, ValueError):  # which loading the weights reports
+            untie_as_stored(model, Files(config.model.source))
 
 
 @contextlib.contextmanager

@@ -75,7 +75,7 @@ def mix_datasets(
         cleaned = RecordList(records)
         training[path] = cleaned
         left_out += leaks.remove_held_out(cleaned, [validation, test]) or []
-    if not (data.pinned or data.mixes_unevenly or data.validation_path):
+    if not (data.pinned or data.validation_path):
         left_out += _remove_held_out_images(training, validation)
     samples = {path: count_samples(records) for path, records in training.items()}
     unit = sum(samples.values()) / sum(data.weights.values())
@@ -91,9 +91,7 @@ def mix_datasets(
         notes.insert(0, f"{path}: {count:,} records an epoch, from its {len(records):,}")
         copies, rest = divmod(count, len(records))
         fixed = [*records] * copies
-        if data.mixes_unevenly:
-            fixed = _repeat_unevenly(records, count)
-        elif rest:
+        if rest:
             pools.append(Pool(len(records), rest))
             pooled += records
         # The data sets take turns, so that packing puts no copies of a record into one sample.
@@ -123,12 +121,3 @@ def _remove_held_out_images(
         if len(records) / 2 <= len(others) < len(records):
             training[path] = others
             yield LeftOut(path, "an image that is validated on", len(records) - len(others))
-
-
-def _repeat_unevenly(records: Sequence[Record], count: int) -> list[Record]:
-    """Return the records that releases up to 2b6fd98b took in every epoch. Nothing trains on them.
-
-    Their digest shows that a stored run's files are unchanged, if it has no other record of that.
-    """
-    rounds = -(-count // len(records)) * len(records)
-    return [records[k * rounds // count % len(records)] for k in range(count)]

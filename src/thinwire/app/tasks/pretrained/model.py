@@ -73,7 +73,7 @@ from thinwire.utils.units import bytes_text
 def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
     """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
     form = config.model.dtype if config.model.dtype in QUANTIZED else None
-    return form, True, config.has_bf16_vocab
+    return form, config.model.quantizes_experts, config.has_bf16_vocab
 
 
 def _has_checkpointing(config: Config) -> bool:

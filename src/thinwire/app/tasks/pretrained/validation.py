@@ -99,6 +99,11 @@ def _find_pinned(records: Sequence[Record], pinned: Sequence[int]) -> list[bool]
     return are_pinned.tolist() if 0 < are_pinned.sum() < len(records) else None
 
 
+def _are_all_among(pinned: Sequence[int], records: Sequence[Record]) -> bool:
+    """Return whether a run has pinned only whole records, and so holds out no ends of documents."""
+    return bool(pinned) and {*hash_records(RecordList(records)).tolist()} >= {*pinned}
+
+
 def _draw_held_out(records: Sequence[Record], data: DataConfig, earlier: EarlierRuns) -> list[bool]:
     """Return whether each record is among the groups whose seeded hashes are the lowest."""
     families = leaks.find_families(records)
@@ -218,7 +223,7 @@ def split_records(
         )
     is_causal = KINDS[builder.config.model.kind] == CAUSAL and not builder.config.train.dpo
     is_alone = len(train) == 1 and not is_by_text
-    if is_causal and not is_alone:
+    if is_causal and not is_alone and not _are_all_among(data.pinned, train):
         heads, tails, others = hold_out_ends(train, data.held_out)
         if tails:
             whole = {id(record) for record in (*heads, *others)}

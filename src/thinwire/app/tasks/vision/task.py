@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from thinwire.app.config.config import Config, ConfigError, shorten
 from thinwire.app.config.model_kind import BUILT_IN, read_model_json
-from thinwire.app.runs.stored_settings import KEPT
+from thinwire.app.config.spelling import KEPT
 from thinwire.app.tasks.base import Data, Model, Task
 from thinwire.app.tasks.limits import sample_limits
 from thinwire.app.tasks.vision.architecture import BLOCKS, count_activations

@@ -20,7 +20,7 @@ from thinwire.app.config.config import KINDS, VISION
 from thinwire.app.config.spelling import to_toml
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.metrics import has_taken_step
-from thinwire.app.runs.run_info import RUN_FILE
+from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.gpt.text import write_built_in_text
 from thinwire.app.tools.study import results

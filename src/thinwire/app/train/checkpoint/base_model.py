@@ -37,7 +37,7 @@ def record_or_check_base(config: Config, folder: Path) -> None:
     from thinwire.app.tasks.pretrained.base_model import provenance
 
     run_info = RunInfo.read(folder)
-    # Runs of earlier releases have checkpoints, but have recorded no base.
+    # Once a run has trained, nothing shows that the present weights are those that it began with.
     if run_info.base or run_info.committed:
         check_base_unchanged(config, folder)
     elif _has_full_base_model(config):
@@ -50,7 +50,7 @@ def _identify_continued_run(config: Config) -> str:
     source = Path(config.lora.adapter or config.model.source)
     if not run_exports.is_loadable(source):  # It is on the hub.
         return ""
-    owner = run_exports.find_owner(source)  # The cards of early exports name no run.
+    owner = run_exports.find_owner(source)  # Its card may have been edited.
     if owner is not None:
         return RunInfo.read_if_any(owner).run
     return str(run_exports.read_card_metadata(source).get("run") or "")

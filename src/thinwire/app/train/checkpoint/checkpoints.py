@@ -27,6 +27,7 @@ from thinwire import ranks
 from thinwire.app.config.config import KINDS, PRETRAINED
 from thinwire.app.config.spelling import to_toml
 from thinwire.app.planning.estimate import storage
+from thinwire.app.runs import migration
 from thinwire.app.runs.checkpoint import checkpoint_part, weights
 from thinwire.app.runs.checkpoint.checkpoint_part import Key, checkpoint_key
 from thinwire.app.runs.checkpoint.manifest import software_versions
@@ -232,6 +233,7 @@ class Checkpoints:
             (rank, key) for rank, key in all_keys if key.step < step or key.attempt == attempt
         )
         self._delete_old_shards(shards, complete, best)
+        migration.delete_earlier_files(self._run_folder.folder)
         self._saved_step = step
         seconds = time.perf_counter() - start
         self._journal.record_checkpoint(step, sum(report["bytes"] for report in reports), seconds)

@@ -1,21 +1,23 @@
 """Loads the data of a stored run, whose files today's reader may turn into other samples.
 
-A mend of reading gets no switch. A run that has stored its samples does not notice it. Any other
-run keeps its held-out records, and migrates if its files can be shown to be unchanged.
+A run that has stored its samples does not notice a mend of reading. Any other run keeps its held-out
+records, and goes on with the new samples if its files can be shown to be unchanged.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from thinwire.app.config.config import CAUSAL, KINDS, TEXTS, Config, ConfigError, ResolvedConfig
+from thinwire.app.data.record import RecordList
 from thinwire.app.data.stored import hash_records
-from thinwire.app.runs import held_out, kept_data, kept_samples, split_hashes
-from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.runs import held_out, kept_samples, migration, split_hashes
 from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.checkpoint import run_data
@@ -37,16 +39,18 @@ def load_run_data(config: C, folder: Path | None, scratch: Path | None) -> tuple
     if folder is None or digests <= {data.sha256}:
         return replace_data(config, pinned=data.pinned), data
     if config.data.own:  # The checkpoints have the digest of all machines' data.
-        earlier = _compute_uneven_digest(config, scratch)
-        return replace_data(config, earlier_digests=[earlier or data.sha256]), data
+        is_same = migration.is_migrating(folder) and bool(
+            run_data.are_files_unchanged(config, folder)
+        )
+        return replace_data(config, earlier_digests=sorted(digests) if is_same else []), data
     # A run has checkpoints of two digests only while it migrates.
     is_same = data.sha256 in digests or _are_inputs_unchanged(config, data, folder)
     if data.sha256 not in digests and (is_same or data.images is not None):
-        pinned = _read_pinned(folder, data)
+        pinned = _read_pinned(config, folder, data)
         if pinned:
             data = task.load_data(replace_data(config, pinned=pinned), scratch)
     config = replace_data(config, pinned=data.pinned)
-    if is_same or _compute_uneven_digest(config, scratch) in digests:
+    if is_same:
         config = replace_data(config, earlier_digests=sorted(digests - {data.sha256}))
     return config, data
 
@@ -97,38 +101,35 @@ def _recall_split(config: C, folder: Path) -> C:
     return replace_data(config, pinned=pinned, is_split=True)
 
 
-def _read_pinned(folder: Path, data: Data) -> list[int]:
+def _read_pinned(config: Config, folder: Path, data: Data) -> list[int]:
     """Return the hashes of the records that a run has held out, unless ``data`` hold out these."""
-    with contextlib.suppress(ConfigError):
+    try:
         records, _ = held_out.read_records(folder / held_out.HELD_OUT)
-        hashes = {*hash_records(records).tolist()}
-        if hashes != {
-            *hash_records(held_out.parse_records(json.loads(data.held_out or "[]"))).tolist()
-        }:
-            return sorted(hashes)
-    return []
+    except ConfigError:
+        read = functools.partial(_iter_unsplit_records, config)
+        records = RecordList(migration.recall_held_out(folder, config.data, read))
+    hashes = {*hash_records(records).tolist()}
+    present = held_out.parse_records(json.loads(data.held_out or "[]"))
+    return sorted(hashes) if hashes != {*hash_records(present).tolist()} else []
 
 
-def _compute_uneven_digest(config: Config, scratch: Path | None) -> str | None:
-    """Return the digest that a mix had in the releases that took the same records each epoch."""
-    if config.data.mix and not kept_samples.is_sent(config.data):
-        with contextlib.suppress(ConfigError):  # The run may have its samples, but not its data.
-            uneven = replace_data(config, mixes_unevenly=True)
-            return task_of(config).load_data(uneven, scratch).sha256
-    return None
+def _iter_unsplit_records(config: Config) -> Iterator[RecordList]:
+    """Yield each data set of texts from which a run holds out a fraction, once it is in memory."""
+    data = config.data
+    if KINDS[config.model.kind] not in TEXTS or data.validation == 0 or kept_samples.is_sent(data):
+        return
+    from thinwire.app.tasks.pretrained.texts import read_records
+
+    for path in data.weights if data.mix else [data.path]:
+        dataset = read_records(replace_data(config, path=path, mix=()))
+        if dataset.validation is None and isinstance(dataset.train, RecordList):
+            yield dataset.train
 
 
 def _are_inputs_unchanged(config: Config, data: Data, folder: Path) -> bool:
     """Return whether the run's records show that only the reader can have changed its samples."""
-    if run_data.has_moved(config.data, folder) or not kept_data.are_local(config.data):
-        return False
-    kept = kept_data.read_kept_data(folder)
-    if kept is not None:
-        are_files_same = kept.is_intact() or kept.find_change(config.data) is None
-    else:
-        recorded = RunInfo.read(folder).files_sha256 or held_out.read_digest(folder)
-        are_files_same = recorded == held_out.hash_files(kept_data.stamp_files(config.data))
-    if not are_files_same or run_data.describe_changed_image(data, folder):
+    if run_data.describe_changed_image(data, folder):
         return False
     # Without its own copy, a run may have been given another tokenizer or template.
-    return KINDS[config.model.kind] not in TEXTS or config.model.kept is not None
+    has_tokenizer = KINDS[config.model.kind] not in TEXTS or config.model.kept is not None
+    return has_tokenizer and bool(run_data.are_files_unchanged(config, folder))

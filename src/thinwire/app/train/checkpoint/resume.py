@@ -13,37 +13,36 @@ import functools
 import hashlib
 import math
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 from rich.console import Console
-from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from thinwire import ranks
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import by_name
 from thinwire.app.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.app.config.plans import build_plan
 from thinwire.app.planning.estimate import storage
 from thinwire.app.planning.resolve import resuming
 from thinwire.app.planning.resolve.budgets import add_bits
 from thinwire.app.planning.resolve.replication import expand_local_steps
-from thinwire.app.runs import stored_settings
+from thinwire.app.runs import migration, stored_settings
 from thinwire.app.runs.checkpoint import checkpoint_part, weights
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
 from thinwire.app.runs.checkpoint.latest import (
     LatestCheckpoint,
     find_checkpoint,
-    shards_per_replica,
 )
 from thinwire.app.runs.checkpoint.manifest import software_versions
 from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.train.checkpoint.best_model import score_best_again
 from thinwire.app.train.checkpoint.checkpoints import PROGRESS_FILE
+from thinwire.app.train.checkpoint.loading import load_weights, reraise_as_damaged
 from thinwire.data_parallel.exchanges import exchange
-from thinwire.models.files import open_any_size
 from thinwire.pipeline.state import fresh
 from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import say
@@ -70,7 +69,8 @@ class ResumedProgress:
             journal.load_state_dict(self.journal_state, self.steps_ms)
 
 
-_SHARED_FIELDS = ("text", "config", "steps", "steps_per_epoch", "threads", "versions", "journal")
+#: These fields of a manifest are large, and describe only its own shard.
+_OWN_FIELDS = ("weights", "pipeline", "files", "exchange", "slices")
 
 
 def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
@@ -102,28 +102,37 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
         return ResumedProgress()
     metadata = _gather_metadata(checkpoint, run_folder, place.rank)
     before = read_saved_config(metadata, run_folder.folder)
-    # Earlier releases stored local steps as they were typed. If the stored exchange is unknown
-    # today, the run has been given another one, and the comparison below resets its state.
-    with contextlib.suppress(ConfigError):
-        before = expand_local_steps(before)
     metadata["replicas"] = before.parallel.data
-    migrates = metadata["text"] != run.data.sha256
+    has_same_samples = _has_same_samples(run, metadata)
     _check_resumable(run, run_folder, metadata, before, checkpoint.key.step)
     for line in _describe_resume_changes(run, metadata):
         _print_resume_line(screen, line)
+
     is_alike = checkpoint.has_same_layout and _can_use_own_shards(before, run.config)
-    if migrates:  # The references are those of other samples.
-        progress, _ = _restore_by_name(run, run_folder, checkpoint, metadata)
-        lines = [_describe_migration(run, metadata, progress.step)]
-    elif is_alike and _has_tied_copies(run, checkpoint):
-        progress, lines = _restore_own_shard(run, run_folder, checkpoint, before)
+    if is_alike and _has_own_tensors(run, checkpoint):
+        restore = functools.partial(
+            _restore_own_shard, run, run_folder, checkpoint, before, has_same_samples
+        )
     else:
-        progress, lines = _restore_by_name(run, run_folder, checkpoint, metadata)
+        restore = functools.partial(_restore_by_name, run, run_folder, checkpoint, metadata)
+    progress, lines = restore()
+    if not has_same_samples:
+        lines = [_describe_migration(run, metadata, progress.step)]
+
+    # Later validations are compared with that of the best model, so it needs today's loss too.
+    best = metadata["journal"].get("best")
+    if best and (migration.has_other_rules(metadata) or not has_same_samples):
+        best, line = score_best_again(run, run_folder, best)
+        lines.append(line)
+        progress, _ = restore()  # The best model has taken the place of the last.
+        state = {**(progress.journal_state or {}), "best": best}
+        progress = dataclasses.replace(progress, journal_state=state)
     for line in lines:
         _print_resume_line(screen, line)
+
     # Machines of two kinds may round differently.
     if not all(ranks.gather_json(run.replicas.are_weights_in_sync())):
-        load_weights(run, run_folder, checkpoint)
+        load_weights(run, checkpoint)
         run.replicas.reset_exchange(progress.step)
         line = "the replicas' weights differ: all go on with those of the first one"
         _print_resume_line(screen, line)
@@ -132,10 +141,21 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
 
 
 def read_saved_config(manifest: Mapping[str, Any], folder: Path) -> Config:
-    """Return the settings with which a shard was written."""
-    return by_name.build(
-        stored_settings.complete_old_settings(spelling.from_toml(manifest["config"], folder))
-    )
+    """Return the settings with which a shard of the run in ``folder`` was written."""
+    config = by_name.build(migration.read_saved_settings(manifest, folder))
+    # Local steps have two spellings. If the exchange was a plugin's that is gone, the run has been
+    # given another one, and the comparison of the two resets its state.
+    with contextlib.suppress(ConfigError):
+        config = expand_local_steps(config)
+    return config
+
+
+def _has_same_samples(run: Run, metadata: Mapping[str, Any]) -> bool:
+    """Return whether the run has the samples of its checkpoint, and in the same batches."""
+    has_other_epoch = metadata["steps_per_epoch"] != run.steps_per_epoch
+    if has_other_epoch and migration.has_other_rules(metadata):
+        return False
+    return bool(metadata["text"] == run.data.sha256)
 
 
 def _has_same_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any]) -> bool:
@@ -158,7 +178,7 @@ def _gather_metadata(
     local: dict[str, Any] = {"complete": has_summary and rank == 0}
     if checkpoint.shards:
         manifest = checkpoint.shards[min(checkpoint.shards)].manifest
-        local |= {name: manifest[name] for name in _SHARED_FIELDS}
+        local |= {name: value for name, value in manifest.items() if name not in _OWN_FIELDS}
         local["pipeline_step"] = manifest["pipeline"]["step"]
         local["were"] = [manifest["num_stages"], manifest["world_size"]]
     gathered = ranks.gather_json(local)
@@ -171,11 +191,10 @@ def _check_resumable(
 ) -> None:
     """Raise ConfigError if the data or settings have changed, or no steps are left."""
     prefix = f"--resume {run_folder.folder}"
-    migrates = metadata["text"] != run.data.sha256
+    migrates = not _has_same_samples(run, metadata)
+    has_same_data = metadata["text"] in (run.data.sha256, *run.config.data.earlier_digests)
     # A replica that follows others gets their weights, whatever its own were trained on.
-    if migrates and not (
-        metadata["text"] in run.config.data.earlier_digests or run.place.is_follower
-    ):
+    if not (has_same_data or run.place.is_follower):
         raise ConfigError(f"{prefix}: {run.task.mismatch_message}")
     for entry in resuming.iter_forbidden_changes(old_config, run.config):
         raise ConfigError(f"{prefix}: {entry.name} is not what the run was trained with")
@@ -197,6 +216,11 @@ def _check_resumable(
         raise RunCompleteError(
             f"{prefix} is complete: all {step} steps are done; raise --train.epochs or "
             "--train.steps to train longer"
+        )
+    if run.steps < least and migrates and is_as_long:
+        raise ConfigError(
+            f"{prefix}: its samples have changed, and now give only {run.steps} steps, while it has "
+            f"taken {step}; to go on, add --train.steps {max(metadata['steps'], step + 1)}"
         )
     if run.steps < least:
         raise ConfigError(
@@ -225,7 +249,7 @@ def _describe_migration(run: Run, metadata: Mapping[str, Any], step: int) -> str
             f"; an epoch has {run.steps_per_epoch} steps instead of {metadata['steps_per_epoch']}"
         )
     return (
-        "the samples have changed, since this release reads the same files better. The run keeps "
+        "the samples have changed, since thinwire now reads the same files better. The run keeps "
         f"its weights, optimizer, step and held-out records, and drops its references; {effect}"
     )
 
@@ -251,20 +275,23 @@ def _describe_resume_changes(run: Run, metadata: Mapping[str, Any]) -> list[str]
 
 
 def _restore_own_shard(
-    run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint, old_config: Config
+    run: Run,
+    run_folder: RunFolder,
+    checkpoint: LatestCheckpoint,
+    old_config: Config,
+    has_same_samples: bool,
 ) -> tuple[ResumedProgress, list[str]]:
     """Restore everything from this rank's own shard; ``old_config``: the settings that wrote it."""
     shard = checkpoint.shards[run.place.rank]
     tensors = run.named_tensors()
-    with _reraise_as_damaged(shard):
+    with reraise_as_damaged(shard):
         run.load_state(weights.read_entries(shard.folder, shard.manifest["weights"], tensors))
         if run.tensor_shards is not None:
             run.tensor_shards.load_counters(shard.manifest["slices"])
-        progress = load_file(shard.folder / PROGRESS_FILE)
+        progress = {"loss_scale": run.scale.to_tensor()} | load_file(shard.folder / PROGRESS_FILE)
         set_generator_states(progress, run.place.device)
         steps_ms = tuple(map(float, progress["steps_ms"].tolist()))
-        if "loss_scale" in progress:  # absent in checkpoints of earlier versions
-            run.scale.load_state(progress["loss_scale"])
+        run.scale.load_state(progress["loss_scale"])
         if progress.get("has_left_float16"):
             run.fallback.leave_float16("the run has overflowed before")
         is_same_exchange = _exchange_settings(old_config) == _exchange_settings(run.config)
@@ -273,7 +300,10 @@ def _restore_own_shard(
     rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, run.place.rank)
     _copy_references(shard.folder.parent, rank_folder)
     links = shard.manifest["pipeline"]
-    if old_config.train.precision != run.config.train.precision:
+    if not has_same_samples:
+        links = links | {"references": []}
+        links.pop("plugins", None)
+    if old_config.train.precision != run.config.train.precision or not has_same_samples:
         # Frozen stages run again, or the links would keep their outputs in the old precision.
         links = links | {"frozen": links["frozen"] | {"inputs": 0}}
     # The links' counters and predictions were saved under their schemes with the added bits.
@@ -288,7 +318,7 @@ def _restore_own_shard(
     if not is_same_exchange:
         run.replicas.reset_exchange(checkpoint.key.step)
         lines.append("the exchange between replicas has changed, so its state is reset")
-    _pin_checkpoint_references(run, run_folder, shard.folder)
+    _pin_checkpoint_references(run, run_folder, shard.folder if has_same_samples else None)
     state = dict(shard.manifest["journal"])
     was_stopped = shard.manifest["attempt"] != run_folder.attempt  # else the same process continues
     has_steps_left = checkpoint.key.step < run.steps
@@ -316,17 +346,22 @@ def _can_use_own_shards(old_config: Config, config: Config) -> bool:
     return not _has_own_optimizers(old_config) or _has_own_optimizers(config)
 
 
-def _has_tied_copies(run: Run, checkpoint: LatestCheckpoint) -> bool:
-    """Return whether each rank has saved the tied parameters that it trains now (collective).
+def _has_own_tensors(run: Run, checkpoint: LatestCheckpoint) -> bool:
+    """Return whether each rank has saved all tensors that it has now, so named (collective).
 
     One that borrowed the rows of an embedding has not, and ``plan.tied`` may have changed since.
+
+    Raises:
+        ConfigError: The checkpoint has a tensor that the model lacks.
     """
-    if not run.model.ties:
-        return True
-    tied = set(map(id, run.model.tied_parameters(run.stages).values()))
-    names = {name for name, tensor in run.named_tensors().items() if id(tensor) in tied}
+    names = sorted(run.named_tensors())
     saved = checkpoint.shards[run.place.rank].manifest["weights"]["names"]
-    return all(ranks.gather_json(names.issubset(saved)))
+    reports = ranks.gather_json([names, saved])
+    if not all({*own_names} <= {*own_saved} for own_names, own_saved in reports):
+        return False
+    stored = {name for _, own_saved in reports for name in own_saved}
+    weights.check_all_used(stored, {name for own_names, _ in reports for name in own_names})
+    return True
 
 
 def _has_own_optimizers(config: Config) -> bool:
@@ -370,25 +405,12 @@ def _copy_references(old_folder: Path, rank_folder: Path) -> None:
         shutil.copyfile(rows, target / rows.name)
 
 
-@contextlib.contextmanager
-def _reraise_as_damaged(shard: checkpoint_part.Shard) -> Iterator[None]:
-    """Raise errors inside as DamagedError with the name of the shard: even files with correct
-    digests may have unexpected content."""
-    try:
-        yield
-    except (SafetensorError, LookupError, TypeError, ValueError, RuntimeError) as error:
-        reason = " ".join(str(error).split())
-        raise checkpoint_part.DamagedError(
-            f"{shard.folder} is not a checkpoint shard of this run: {reason}"
-        ) from error
-
-
 def _restore_by_name(
     run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint, metadata: Mapping[str, Any]
 ) -> tuple[ResumedProgress, list[str]]:
     """Restore weights and optimizer state by name; all state of the old processes is reset."""
     step = checkpoint.key.step
-    load_weights(run, run_folder, checkpoint)
+    load_weights(run, checkpoint)
     run.replicas.reset_exchange(step)
     # The generators' states can't be carried over, so this seeds a stream that no new run uses.
     digest = hashlib.sha256(f"resumed:{run.config.train.seed}:{step}".encode()).digest()
@@ -416,62 +438,3 @@ def _restore_by_name(
     if step < run.steps:  # its times were measured on other processes
         state["clock"] = {}
     return ResumedProgress(step, state), [line]
-
-
-def load_weights(run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint) -> None:
-    """Load the weights and optimizer state of this rank's stages from the checkpoint's first
-    replica, whose shards may be on any machine (collective)."""
-    tensors = run.named_tensors()
-    run.load_state(fetch_entries(tensors, first_replica_shards(checkpoint), run.place.rank))
-
-
-def first_replica_shards(checkpoint: LatestCheckpoint) -> dict[int, checkpoint_part.Shard]:
-    """Return the shards of a checkpoint's first replica that this rank can read."""
-    return {
-        writer: shard
-        for writer, shard in checkpoint.shards.items()
-        if 0 <= writer - checkpoint.first_rank < shards_per_replica(shard)
-    }
-
-
-def fetch_entries(
-    tensors: Mapping[str, torch.Tensor],
-    shards: Mapping[int, checkpoint_part.Shard],
-    rank: int,
-    with_state: bool = True,
-) -> dict[str, weights.Entry]:
-    """Return the entries of ``tensors``, read from local shards or received from the first rank
-    that has them (collective). All ranks send and receive in the same order, by receiver and
-    name. ``with_state`` includes the state of the optimizer."""
-    local = {name: p for p in shards.values() for name in p.manifest["weights"]["names"]}
-    lacking = sorted(set(tensors) - set(local))
-    inventories = ranks.gather_json({"has": sorted(local), "lacking": lacking})
-    owners: dict[str, int] = {}
-    for holder, held in enumerate(inventories):
-        for name in held["has"]:
-            owners.setdefault(name, holder)
-    entries: dict[str, weights.Entry] = {}
-    for shard in shards.values():
-        names = [n for n in tensors if local.get(n) is shard]
-        entries |= _read_entries(shard, names, with_state)
-    for receiver, held in enumerate(inventories):
-        for name in held["lacking"]:
-            if name not in owners:
-                raise ConfigError(f"--resume: no shard of the checkpoint holds {name}")
-            if rank == owners[name]:
-                entry = _read_entries(local[name], [name], with_state)[name]
-                ranks.send_bytes(weights.serialize_entry(entry), receiver)
-            elif rank == receiver:
-                entries[name] = weights.deserialize_entry(ranks.receive_bytes(owners[name]))
-    return entries
-
-
-def _read_entries(
-    shard: checkpoint_part.Shard, names: Iterable[str], with_state: bool
-) -> dict[str, weights.Entry]:
-    """Read entries from a shard, ``with_state`` of the optimizer if the shard has any."""
-    with _reraise_as_damaged(shard):
-        if with_state and shard.content >= CopyLevel.TRAINING:
-            return weights.read_entries(shard.folder, shard.manifest["weights"], names)
-        with open_any_size(shard.folder / weights.MODEL_FILE) as file:
-            return {name: weights.Entry(file.get_tensor(name), {}) for name in names}

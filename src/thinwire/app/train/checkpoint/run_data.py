@@ -9,7 +9,7 @@ from pathlib import Path
 from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError, DataConfig
 from thinwire.app.data import files
 from thinwire.app.data.images import chat_files
-from thinwire.app.runs import held_out, kept_data, kept_samples, run_folder, split_hashes
+from thinwire.app.runs import held_out, kept_data, kept_samples, migration, run_folder, split_hashes
 from thinwire.app.runs.checkpoint.latest import scan_shards
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -17,7 +17,7 @@ from thinwire.app.runs.stored_settings import IMAGES
 from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.registry import task_of
 from thinwire.utils.console.errors import blame
-from thinwire.utils.console.words import printable
+from thinwire.utils.console.words import printable, shell_line
 from thinwire.utils.console.wrapping import to_stderr
 from thinwire.utils.disk import write_json
 from thinwire.utils.errors import DataError
@@ -89,8 +89,7 @@ def record_data(config: Config, data: Data, folder: Path) -> None:
     # A machine that has joined keeps no data. With own data, this machine knows only a part.
     if data.records is None or info.folder_id or config.data.own:
         return
-    digest = info.files_sha256 or held_out.read_digest(folder)
-    digest = digest or held_out.hash_run_files(config.data, folder)
+    digest = info.files_sha256 or held_out.hash_run_files(config.data, folder)
     RunInfo.update(folder, records=data.records, files_sha256=digest)
     if data.images is not None:
         paths = [file.path for file in data.images.files]
@@ -131,8 +130,30 @@ def check_data_paths(config: Config) -> None:
 def check_data_unchanged(config: Config, data: Data, folder: Path) -> None:
     """Raise ConfigError, which names the file, if the run in ``folder`` had other ``data``."""
     change = describe_data_change(config, data, folder)
-    if change is not None:
-        raise _explain_change(config, change, folder)
+    if change is None:
+        return
+    if migration.is_migrating(folder) and are_files_unchanged(config, folder) is None:
+        command = shell_line("--data.path", str(config.data.path))
+        raise ConfigError(
+            f"{change}; if you have not changed the data, confirm that with {command}"
+        )
+    raise _explain_change(config, change, folder)
+
+
+def are_files_unchanged(config: Config, folder: Path) -> bool | None:
+    """Return whether the data are the files that a run began with, or None if nothing tells."""
+    data = config.data
+    # Only a migration is a reason for other samples to appear together with another path.
+    if has_moved(data, folder) and not migration.is_migrating(folder):
+        return False
+    paths = [*kept_data.stamp_files(data)] if kept_data.are_local(data) else []
+    kept = kept_data.read_kept_data(folder)
+    if paths and kept is not None and not has_moved(data, folder):
+        return kept.is_intact() or kept.find_change(data) is None
+    recorded = RunInfo.read(folder).files_sha256
+    if paths and recorded:
+        return recorded == held_out.hash_files(paths)
+    return True if migration.is_vouched_for(folder, paths) else None
 
 
 def _explain_change(config: Config, change: str, folder: Path) -> ConfigError:
@@ -169,12 +190,18 @@ def describe_data_change(config: Config, data: Data, folder: Path) -> str | None
     if changed_image is not None:
         return changed_image
     unspecific = f"{data.source} gives other samples than the run's data"
-    if has_moved(config.data, folder):
+    are_unchanged = are_files_unchanged(config, folder)
+    if are_unchanged is None and migration.is_migrating(folder):
+        return (
+            f"{data.source} gives other samples than the run had, and the run has no record by which "
+            "to tell whether that is due to the upgrade or to an edit"
+        )
+    if are_unchanged or has_moved(config.data, folder):
         return unspecific
     kept = kept_data.read_kept_data(folder)
     if kept is not None:
         return kept.find_change(config.data) or unspecific
-    # A complete run and one of an earlier release have no record of their files.
+    # A complete run has no record of its single files.
     stamps = kept_data.stamp_files(config.data)
     newest_first = sorted(stamps, key=lambda path: stamps[path][1:], reverse=True)
     names = [*map(kept_data.shorten_path, newest_first[:_MAX_NAMED])]

@@ -539,8 +539,7 @@ class Journal:
         """Restore the journal from ``state`` and ``steps_ms``."""
         self.tokens = state["tokens"]
         self.loss = math.nan if state["loss"] is None else state["loss"]
-        if "health" in state:  # Older runs lack it.
-            self.health = _Health(**state["health"])
+        self.health = _Health(**state["health"])
         self.metrics = state.get("metrics", {})
         self._sent = state.get("sent", 0)
         self._sent_before = state.get("sent_before", 0)
@@ -548,7 +547,6 @@ class Journal:
         self.link_harm = LinkHarm(**state.get("link_harm", {}))
         self.is_unvalidated = state.get("unvalidated") == self.step
         self.clock = StepTimeTotals(**state["clock"], steps_ms=list(steps_ms))
-        self.clock.processed = self.clock.processed or self.clock.tokens  # older runs lack it
         self._logged = (self.clock.processed, self.clock.step_s)
 
     def _show_progress(self, step: int, epoch: int, result: tw.StepResult, is_logged: bool) -> None:

@@ -24,7 +24,7 @@ class WeightSizes:
         form = config.model.dtype
         self._sizes = {name: float(x.nbytes) for name, x in tensors.items()}
         if form in QUANTIZED:
-            experts = find_quantizable_experts(model)
+            experts = find_quantizable_experts(model) if config.model.quantizes_experts else set()
             for name in find_quantizable(model) | experts:
                 parts = empty_parts(tensors[name].shape, choose_form(model, name, form))
                 self._sizes[name] = sum(x.nbytes for x in parts.values())

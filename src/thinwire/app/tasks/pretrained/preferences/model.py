@@ -15,8 +15,8 @@ from torch import Tensor, nn
 import thinwire as tw
 from thinwire.app.config.config import Config
 from thinwire.app.config.plans import OFF
+from thinwire.app.runs.checkpoint.weights import INITIAL_PREFIX
 from thinwire.app.tasks.base import (
-    INITIAL_PREFIX,
     ActivationBytes,
     MicrobatchSpec,
     SideTensor,

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.runs import stored_scores
+from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.run_exports import find_run
-from thinwire.app.runs.run_info import RUN_FILE, RunInfo
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.train.report.divergences import format_kl
 from thinwire.app.train.report.metric_names import is_share, read_scores

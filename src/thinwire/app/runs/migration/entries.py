@@ -1,0 +1,126 @@
+"""The steps that bring the entries of a ``run.json`` without a format number to today's form.
+
+Each returns the entries that it adds or replaces. Today's code may have added entries to such a
+file, so a step changes nothing that is in today's form already.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from thinwire.app.config.choices import Arrangement, Recipe
+from thinwire.app.config.field import Role
+from thinwire.app.config.given import Given
+from thinwire.app.runs.migration.exports import is_early_export
+from thinwire.app.runs.migration.secrets import KEY_FILE
+from thinwire.app.runs.migration.settings import RULES
+
+Entries = dict[str, Any]
+
+#: Every run has had these filled in, so nothing shows whether it was given them.
+_FILLED_IN = (
+    *("nproc", "nprocs", "pipeline.stages", "pipeline.stages_per_rank"),
+    *("pipeline.schedule", "pipeline.first_ahead"),
+)
+#: The forward and the backward scheme that the releases up to 3cc7fdf6 took by default.
+_DEFAULT_BUDGETS = re.compile(
+    r"(predicted\(entropy:[\d.]+|delta\(entropy:[\d.]+,first=entropy:[\d.]+,second=entropy:[\d.]+)"
+    r",by=(token,weighted|mean)\) tokenwise:[\d.]+"
+)
+_DAMAGE = (AttributeError, LookupError, TypeError, ValueError, OSError, RecursionError)
+
+
+def migrate_entries(stored: Entries, folder: Path) -> Entries:
+    """Return the entries of the run in ``folder`` after all steps."""
+    entries = dict(stored)
+    for step in _STEPS:
+        with contextlib.suppress(*_DAMAGE):  # Whoever needs a damaged entry reports it.
+            entries |= step(entries, folder)
+    entries.pop("layout", None)
+    return entries
+
+
+def drop_rules(entries: Entries, folder: Path) -> Entries:
+    """A run that began from a stored ``config.toml`` was given ``data.rules``."""
+    names = entries.keys() & {"given", "arrange"}
+    return {name: _remove_key(entries[name], RULES) for name in names}
+
+
+def _remove_key(value: Any, key: str) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {name: _remove_key(inner, key) for name, inner in value.items() if name != key}
+
+
+def note_meeting(entries: Entries, folder: Path) -> Entries:
+    """Up to a89ab461, only the file with its key told that others could join a run."""
+    has_invited = entries.get("meeting") is None and (folder / KEY_FILE).exists()
+    return {"meeting": {}} if has_invited else {}
+
+
+def note_export(entries: Entries, folder: Path) -> Entries:
+    """Up to a89ab461, a run forgot the place of its export once it had written that."""
+    if "export_to" in entries:
+        return {}
+    names = [name for name in ("adapter", "export") if is_early_export(folder / name)]
+    return {"export_to": names[0]} if names else {}
+
+
+def note_files_digest(entries: Entries, folder: Path) -> Entries:
+    """2b6fd98b has the digest of the data only at the start of the file of held-out records."""
+    if entries.get("files_sha256"):
+        return {}
+    with (folder / ".held-out.json").open("rb") as file:
+        match = re.match(rb'\{"sha256": "([0-9a-f]+)"', file.read(100))
+    return {"files_sha256": match[1].decode()} if match else {}
+
+
+def split_layout(entries: Entries, folder: Path) -> Entries:
+    """Up to 3cc7fdf6, a run stored a mixture of given and chosen settings.
+
+    They become its ``given`` and its ``home``. All count as given, except the default budgets and
+    the settings that every run has had filled in.
+    """
+    if entries.get("given") is not None:
+        return {}
+    layout = entries.get("layout") or {
+        **entries["arrange"],
+        "settings": entries["arrange"]["values"],
+    }
+    chosen = Arrangement.from_settings(layout["settings"])
+    chosen = chosen.select(Role.PLACEMENT | Role.MEMORY | Role.TRAFFIC)
+    home = Arrangement()
+    arrange = _name_arrange(layout)
+    if layout.get("processes"):
+        home = chosen.place_on(dict(enumerate(layout["processes"])))
+        home = dataclasses.replace(home, order=layout["homes"])
+        arrange = "none"
+    if _DEFAULT_BUDGETS.fullmatch(f"{chosen.forward} {chosen.backward}"):
+        chosen = chosen.select(~Role.CODECS)
+    given = Given(chosen.settings, arrange=arrange).drop(_FILLED_IN)
+    return {"given": dataclasses.asdict(given), "home": dataclasses.asdict(home)}
+
+
+def split_request(entries: Entries, folder: Path) -> Entries:
+    """Up to 3cc7fdf6, the request to measure the machines had all its settings as one."""
+    stored = entries["arrange"]
+    given = Given(arrange=_name_arrange(stored)).add(stored["values"])
+    recipe = vars(Recipe.from_settings(given)) | {"reasons": stored["lines"]}
+    recipe |= {name: stored[name] for name in ("prefers_bf16", "fewer_targets") if name in stored}
+    if stored.get("open_batch"):
+        _, recipe["samples"], *_, sets_eval_steps = stored["open_batch"]
+        chosen = ["train.batch", "train.eval_steps"] if sets_eval_steps else ["train.batch"]
+        given = given.drop(chosen)
+    return {"arrange": {"given": vars(given), "recipe": recipe, "arrangement": {}}}
+
+
+def _name_arrange(stored: Mapping[str, Any]) -> str:
+    return "all" if stored.get("uses_all") else "auto"
+
+
+_STEPS = (drop_rules, note_meeting, note_export, note_files_digest, split_layout, split_request)

@@ -1,0 +1,239 @@
+"""Reads a run folder in today's form, and migrates it on the disk for a resume.
+
+A migration first copies ``run.json`` and ``config.toml`` into ``EARLIER``. It then replaces
+``config.toml``, and last ``run.json``. The copied settings count until ``run.json`` has a format
+number, so a migration that is killed at any moment leaves a run that opens as it did before.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import json
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.model_kind import read_model_json
+from thinwire.app.config.spelling import CONFIG_FILE, KEPT
+from thinwire.app.runs.migration import effects, run_file, shards
+from thinwire.app.runs.migration.entries import migrate_entries
+from thinwire.app.runs.migration.run_file import FORMAT, RUN_FILE
+from thinwire.app.runs.migration.settings import Settings, StoredModel, migrate_settings
+from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.screen import notify
+from thinwire.utils.console.words import listed
+from thinwire.utils.disk import patiently, write_atomically
+
+#: This folder has a run's earlier files, from its migration until its next checkpoint.
+EARLIER = ".before-migration"
+
+
+# run.json
+
+
+def read_entries(folder: Path) -> dict[str, Any]:
+    """Return the entries of ``run.json``. Raises ConfigError, also for a newer format."""
+    stored = run_file.read_stored(folder)
+    run_file.check_format(stored, folder)
+    return stored if "format" in stored else migrate_entries(stored, folder)
+
+
+def create_entries(folder: Path, entries: Mapping[str, Any]) -> None:
+    """Write the ``run.json`` of a new run. Raises OSError."""
+    run_file.write_stored(folder, {"format": FORMAT, **entries})
+
+
+def update_entries(folder: Path, entries: Mapping[str, Any]) -> None:
+    """Replace some entries, and keep all others and the format. Raises OSError or ConfigError."""
+    stored = run_file.read_stored(folder)
+    run_file.check_format(stored, folder)
+    run_file.write_stored(folder, stored | dict(entries))
+
+
+def replace_entries(folder: Path, entries: dict[str, Any]) -> None:
+    """Write back an edited result of ``read_entries``. Raises OSError."""
+    run_file.write_stored(folder, entries)
+
+
+# The settings
+
+
+def read_settings(folder: Path) -> Settings:
+    """Return the settings of the run in ``folder`` by their dotted names. Raises ConfigError."""
+    return _migrate(*_read_stored_settings(folder), folder)
+
+
+def read_saved_settings(manifest: Mapping[str, Any], folder: Path) -> Settings:
+    """Return the settings with which a shard of the run in ``folder`` was saved."""
+    settings, _ = _parse_settings(spelling.parse_toml(manifest["config"], folder), folder)
+    return _migrate(settings, shards.get_format(manifest), folder)
+
+
+def read_settings_file(path: Path) -> Settings:
+    """Return the settings in a TOML file for a new run, which may be those of a stored run."""
+    settings, rules = _parse_settings(spelling.read_tables(path), path)
+    if rules is not None and rules < 10:
+        notify(f"note: data.rules in {path} has no effect, since a new run follows today's rules")
+    # These describe the model of the stored run, and a new one finds them out itself.
+    return {name: value for name, value in settings.items() if name not in by_name.list_facts()}
+
+
+def _parse_settings(tables: dict[str, Any], path: Path) -> tuple[Settings, int | None]:
+    """Return the settings in the tables of a TOML file, and apart from them ``data.rules``."""
+    data = tables.get("data")
+    rules = None
+    if isinstance(data, dict) and type(data.get("rules")) is int:
+        rules = data.pop("rules")
+    return spelling.flatten_tables(tables, path), rules
+
+
+def _read_stored_settings(folder: Path) -> tuple[Settings, int]:
+    """Return the settings of a run as they are stored, and their format."""
+    is_migrated = not needs_migration(folder)
+    path = folder / CONFIG_FILE
+    tables = spelling.read_tables(path)
+    # The copy is looked for afterwards, since another process may begin to migrate meanwhile.
+    if not is_migrated and (folder / EARLIER / CONFIG_FILE).exists():
+        tables = spelling.read_tables(folder / EARLIER / CONFIG_FILE)
+    settings, rules = _parse_settings(tables, path)
+    return settings, rules or (FORMAT if is_migrated else 1)
+
+
+def needs_migration(folder: Path) -> bool:
+    """Return whether a run is one of an earlier release. Raises ConfigError for a newer one."""
+    try:
+        stored = run_file.read_stored(folder)
+    except ConfigError:  # The run of a script has no such file, and a damaged one can't go on.
+        return False
+    run_file.check_format(stored, folder)
+    return "format" not in stored
+
+
+def _migrate(settings: Settings, number: int, folder: Path) -> Settings:
+    return migrate_settings(settings, number, functools.partial(_read_model, folder, settings))
+
+
+def _read_model(folder: Path, settings: Settings) -> StoredModel:
+    """Return what the folder has of the run's model, in its own shards and in copies of others."""
+    names = set()
+    roots = {folder, Path(settings.get("checkpoint.dir") or folder)}
+    patterns = ("rank-*/step-*/manifest.json", "*/rank-*/step-*/manifest.json")
+    for root, pattern in itertools.product(roots, patterns):
+        for path in filter(Path.is_file, root.glob(pattern)):
+            with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+                names.update(
+                    map(str, json.loads(path.read_bytes())["manifest"]["weights"]["names"])
+                )
+    return StoredModel(_read_model_config(folder), names)
+
+
+def _read_model_config(folder: Path) -> dict[str, Any]:
+    return read_model_json(str(folder / KEPT)) if (folder / KEPT).is_dir() else {}
+
+
+# Writing the migration
+
+
+def migrate_folder(folder: Path) -> str:
+    """Store the run in ``folder`` in today's format, and return a line on what has changed.
+
+    The line is empty if the run has that format already. The caller must have locked the run.
+
+    Raises:
+        ConfigError: The run can't be read.
+        OSError: It can't be written, and is still as it was.
+    """
+    if not needs_migration(folder):
+        return ""
+    entries = read_entries(folder)
+    line = ""
+    # A machine that has joined has no settings before its first step.
+    if (folder / CONFIG_FILE).exists():
+        stored, number = _read_stored_settings(folder)
+        settings = _migrate(stored, number, folder)
+        line = _describe_migration(folder, number, settings)
+        _keep_earlier(folder, RUN_FILE)
+        _keep_earlier(folder, CONFIG_FILE)
+        write_atomically(folder / CONFIG_FILE, spelling.format_toml(settings))
+    create_entries(folder, entries)
+    return line
+
+
+def _keep_earlier(folder: Path, name: str) -> None:
+    """Copy a file with its date into ``EARLIER``, unless an interrupted migration has done so."""
+    copy = folder / EARLIER / name
+    if copy.exists():
+        return
+    copy.parent.mkdir(exist_ok=True)
+    dated = copy.with_name(f".{name}")
+    original = (folder / name).stat()
+    write_atomically(dated, (folder / name).read_bytes())
+    os.utime(dated, ns=(original.st_atime_ns, original.st_mtime_ns))
+    patiently(dated.replace, copy)
+
+
+def _describe_migration(folder: Path, number: int, settings: Settings) -> str:
+    facts = number, settings, _read_model_config(folder)
+    changes = [*effects.list_model_effects(*facts), *effects.list_training_effects(*facts)]
+    summary = listed(changes) if changes else "its model and its loss are unchanged"
+    return (
+        f"migrated from format {number} to {FORMAT}: {summary}; the earlier files stay in "
+        f"{folder / EARLIER} until the next checkpoint"
+    )
+
+
+def note_model_effects(folder: Path) -> None:
+    """Tell the user if the model of a run differs from the one that its own release has made."""
+    settings, number = _read_stored_settings(folder)
+    changes = effects.list_model_effects(number, settings, _read_model_config(folder))
+    if changes:
+        notify(f"note: unlike in the release that trained {folder}, {listed(changes)}")
+
+
+def delete_earlier_files(folder: Path) -> None:
+    """End a migration, once the run has a complete checkpoint in today's format."""
+    shutil.rmtree(folder / EARLIER, ignore_errors=True)
+
+
+def find_earlier_settings(folder: Path) -> Path | None:
+    """Return the ``config.toml`` that an earlier release has written, until its migration ends."""
+    if (folder / EARLIER / CONFIG_FILE).is_file():
+        return folder / EARLIER / CONFIG_FILE
+    return folder / CONFIG_FILE if needs_migration(folder) else None
+
+
+def is_migrating(folder: Path) -> bool:
+    """Return whether a run has saved no checkpoint yet since an earlier release has stored it."""
+    return find_earlier_settings(folder) is not None
+
+
+def read_earlier_format(folder: Path) -> int:
+    """Return the format that a run has, or that it had if its migration has not ended."""
+    path = find_earlier_settings(folder)
+    if path is None or not path.is_file():
+        return FORMAT
+    _, rules = _parse_settings(spelling.read_tables(path), path)
+    return rules or 1
+
+
+# The run's copy of its model's files
+
+
+def has_own_model_layout(folder: Path) -> bool:
+    """Return whether the copy is as transformers saves it, and not as the base has it."""
+    return has_outdated_model_files(folder) and read_earlier_format(folder) <= 2
+
+
+def has_outdated_model_files(folder: Path) -> bool:
+    """Return whether the copy lacks what today's samples need, such as the template's defaults."""
+    return read_earlier_format(folder) <= 5 and not (folder / EARLIER / KEPT).exists()
+
+
+def retire_model_files(folder: Path) -> None:
+    """Move an outdated copy to the earlier files, to make room for a new one. Raises OSError."""
+    patiently((folder / KEPT).rename, folder / EARLIER / KEPT)
