@@ -80,9 +80,10 @@ def find_checkpoint(
 
     ``fits``: returns whether a manifest matches this rank's stages; None where only the model is
     wanted, which is that of ``step``, or the best one if the run keeps that. Returns None if the
-    run never saved a checkpoint; raises ConfigError if it did, but none is complete, or if training would have to go
-    back behind a result of which only the weights are here. ``with_backup`` includes the backup on
-    a machine that has joined, which a run in progress may replace at any time.
+    run never saved a checkpoint; raises ConfigError if it did, but none is complete, or if training
+    would have to go back behind a result of which only the weights are here. ``with_backup``
+    includes the backup on a machine that has joined, which a run in progress may replace at any
+    time.
     """
     visible = scan_shards(run_folder, with_backup, with_best=fits is None)
     run_info = RunInfo.read(run_folder.folder)

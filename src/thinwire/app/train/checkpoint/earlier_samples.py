@@ -1,7 +1,7 @@
 """Loads the data of a stored run, whose files today's reader may turn into other samples.
 
-A run that has stored its samples does not notice a mend of reading. Any other run keeps its held-out
-records, and goes on with the new samples if its files can be shown to be unchanged.
+A run that has stored its samples does not notice a mend of reading. Any other run keeps its
+held-out records, and takes the new samples if its files can be shown to be unchanged.
 """
 
 from __future__ import annotations

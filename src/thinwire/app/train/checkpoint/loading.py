@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def load_weights(run: Run, checkpoint: LatestCheckpoint) -> None:
-    """Load this rank's weights and optimizer state from a checkpoint's first replica (collective)."""
+    """Load this rank's weights and optimizer state from the first replica's shards (collective)."""
     shards = first_replica_shards(checkpoint)
     run.load_state(fetch_entries(run.config, run.named_tensors(), shards, run.place.rank))
 

@@ -103,11 +103,33 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
     metadata = _gather_metadata(checkpoint, run_folder, place.rank)
     before = read_saved_config(metadata, run_folder.folder)
     metadata["replicas"] = before.parallel.data
-    has_same_samples = _has_same_samples(run, metadata)
     _check_resumable(run, run_folder, metadata, before, checkpoint.key.step)
     for line in _describe_resume_changes(run, metadata):
         _print_resume_line(screen, line)
 
+    progress, lines = _restore(run, run_folder, checkpoint, metadata, before)
+    for line in lines:
+        _print_resume_line(screen, line)
+
+    # Machines of two kinds may round differently.
+    if not all(ranks.gather_json(run.replicas.are_weights_in_sync())):
+        load_weights(run, checkpoint)
+        run.replicas.reset_exchange(progress.step)
+        line = "the replicas' weights differ: all go on with those of the first one"
+        _print_resume_line(screen, line)
+    say(screen, Status(f"resume: goes on after step {progress.step} of {run.steps}"))
+    return progress
+
+
+def _restore(
+    run: Run,
+    run_folder: RunFolder,
+    checkpoint: LatestCheckpoint,
+    metadata: Mapping[str, Any],
+    before: Config,
+) -> tuple[ResumedProgress, list[str]]:
+    """Restore as much as still fits the run, and return its progress and notes (collective)."""
+    has_same_samples = _has_same_samples(run, metadata)
     is_alike = checkpoint.has_same_layout and _can_use_own_shards(before, run.config)
     if is_alike and _has_own_tensors(run, checkpoint):
         restore = functools.partial(
@@ -127,17 +149,7 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
         progress, _ = restore()  # The best model has taken the place of the last.
         state = {**(progress.journal_state or {}), "best": best}
         progress = dataclasses.replace(progress, journal_state=state)
-    for line in lines:
-        _print_resume_line(screen, line)
-
-    # Machines of two kinds may round differently.
-    if not all(ranks.gather_json(run.replicas.are_weights_in_sync())):
-        load_weights(run, checkpoint)
-        run.replicas.reset_exchange(progress.step)
-        line = "the replicas' weights differ: all go on with those of the first one"
-        _print_resume_line(screen, line)
-    say(screen, Status(f"resume: goes on after step {progress.step} of {run.steps}"))
-    return progress
+    return progress, lines
 
 
 def read_saved_config(manifest: Mapping[str, Any], folder: Path) -> Config:
@@ -219,8 +231,8 @@ def _check_resumable(
         )
     if run.steps < least and migrates and is_as_long:
         raise ConfigError(
-            f"{prefix}: its samples have changed, and now give only {run.steps} steps, while it has "
-            f"taken {step}; to go on, add --train.steps {max(metadata['steps'], step + 1)}"
+            f"{prefix}: its samples have changed, and now give only {run.steps} steps, while it "
+            f"has taken {step}; to go on, add --train.steps {max(metadata['steps'], step + 1)}"
         )
     if run.steps < least:
         raise ConfigError(

@@ -193,8 +193,8 @@ def describe_data_change(config: Config, data: Data, folder: Path) -> str | None
     are_unchanged = are_files_unchanged(config, folder)
     if are_unchanged is None and migration.is_migrating(folder):
         return (
-            f"{data.source} gives other samples than the run had, and the run has no record by which "
-            "to tell whether that is due to the upgrade or to an edit"
+            f"{data.source} gives other samples than the run had, and the run has no record that "
+            "tells whether the upgrade or an edit is the cause"
         )
     if are_unchanged or has_moved(config.data, folder):
         return unspecific
