@@ -33,7 +33,7 @@ def load_samples(config: Config, scratch: Path | None, tokenize: Callable[[], Te
     if kept_samples.is_sent(config.data):
         return _read_sent(config, scratch)
     with _explain_full_disk(config, scratch):
-        if scratch is None or config.data.mixes_unevenly:
+        if scratch is None:
             return tokenize()
         stored = kept_samples.find_stored_samples(scratch)
         if stored is not None:
