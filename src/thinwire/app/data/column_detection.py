@@ -51,7 +51,7 @@ def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str)
     elif wanted.labelled is None and wanted.label is None:
         if found.kind not in ("text", "pair"):
             label = None  # of a conversation it is rarely what is to be learned
-        elif label is None:
+        elif label is None and not wanted.by_name:
             label = finder.find_sure_label(used | {part})
     found = dataclasses.replace(found, label=label, part=part)
     return finder.complete(found)
@@ -226,7 +226,7 @@ class _Finder:
         """Return the two texts that a classifier reads together, if there are two."""
         given, labelled = self.wanted.text, self.wanted.labelled
         classifies = labelled or (labelled is None and label)
-        if not (classifies):
+        if not classifies:
             return None
         if given is None:
             for first, second in column_names.TEXT_PAIRS:
@@ -305,7 +305,7 @@ class _Finder:
                 reason = "it has nothing that can be read as an image"
                 if column_names.SOUND_AND_VIDEO_WORDS.search(self._plain[name]):
                     reason = "sound and video can't be trained on"
-                elif not (self.wanted.images):
+                elif not self.wanted.images:
                     reason = self.wanted.explain_no_images()
                 columns = ",".join([*found.text, *filter(None, [found.answer])])
                 advice = f"to leave them out, set --data.text {columns}"
@@ -339,8 +339,7 @@ class _Finder:
             return None
         if given is not None:
             return self.look_up(given, "label")
-        gold = column_names.GOLD
-        for names in ({"label"}, {"labels"}, gold, column_names.LABELS):
+        for names in ({"label"}, {"labels"}, column_names.GOLD, column_names.LABELS):
             found = [name for name in self._select(names) if name != self.wanted.text]
             if names is column_names.LABELS:
                 found = [name for name in found if not self._are_all_sentences(name)]
@@ -461,8 +460,7 @@ class _Finder:
             for names in (column_names.SYSTEMS, column_names.HISTORIES, column_names.TOOLS)
         )
         found = dataclasses.replace(found, system=system, history=history, tools=tools)
-        has_template = not (self.wanted.plain or self.wanted.pairs)
-        if has_template:
+        if not (self.wanted.plain or self.wanted.pairs):  # These have no chat template.
             arguments = next(iter(self._select(column_names.TEMPLATE_ARGUMENTS)), None)
             found = dataclasses.replace(found, template_arguments=arguments)
         return found
@@ -500,7 +498,7 @@ class _Finder:
     def _is_further(self, name: str, prompt: str) -> bool:
         """Return whether a column is written into the question."""
         values = map(conversations.parse_cell, self._collect(prompt))
-        decoded = (conversations.decode_messages(x) for x in values)
+        decoded = map(conversations.decode_messages, values)
         is_chat = any(map(conversations.are_messages, decoded))
         return bool(self._collect(name)) and not is_chat
 
@@ -610,15 +608,14 @@ class _Finder:
             bool(values)
             and all(isinstance(value, list | dict) for value in others)
             and (
-                all(conversations.is_conversation(text) for text in texts)
+                all(map(conversations.is_conversation, texts))
                 or all(map(conversations.looks_like_chat, texts))
             )
         )
 
     def _holds_conversations(self, name: str) -> bool:
-        values = self._collect(name)
-        values = [value for value in values if value]
-        return bool(values) and all(conversations.is_conversation(x) for x in values)
+        values = [value for value in self._collect(name) if value]
+        return bool(values) and all(map(conversations.is_conversation, values))
 
     def _explain_tie(self, names: Iterable[str], what: str, option: str) -> DataError:
         *most, last = (f"'{name}'" for name in names)

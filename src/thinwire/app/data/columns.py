@@ -142,6 +142,7 @@ class Wanted:
         label: The value of ``--data.label``.
         labelled: Whether labels are needed. With None, they are read if there are any.
         answers: Whether only answers are learned, so that conversations are preferred to texts.
+        by_name: Whether only a column with a usual name can be the label.
         plain: Whether conversations become texts too.
         tagged: Whether the records are words with tags.
         pairs: Whether the records are source and target texts.
@@ -158,6 +159,7 @@ class Wanted:
     label: str | None = None
     labelled: bool | None = None
     answers: bool = False
+    by_name: bool = False
     plain: bool = False
     tagged: bool = False
     pairs: bool = False

@@ -83,7 +83,7 @@ def read(value: Any) -> list[Message]:
             chat = add_system(read(inner), value.get(SYSTEM))
             chat = add_template_arguments(chat, value.get(TEMPLATE_ARGUMENTS))
             return add_tools(chat, value.get("tools"))
-        value = _transpose(value) if inner is None else inner
+        value = _transpose(value)
     if not isinstance(value, Sequence) or isinstance(value, str | bytes) or not value:
         raise ValueError("is not a list of messages with role and content")
     value = decode_messages(value)
@@ -119,8 +119,7 @@ def decode_messages(value: Any) -> Any:
 def _split_printed_texts(value: Any) -> Any:
     """Return the JSON texts of a list that datasets has printed into a CSV cell without commas,
     which Python would read as one text; other values as they are."""
-    is_printed = isinstance(value, str) and _PRINTED_OBJECTS.fullmatch(value)
-    if is_printed:
+    if isinstance(value, str) and _PRINTED_OBJECTS.fullmatch(value):
         with contextlib.suppress(ValueError):
             return [parse_literal(text) for text in re.findall(_PRINTED_OBJECT, value)]
     return value
@@ -352,8 +351,7 @@ def _list_functions(tool: Mapping[str, Any]) -> list[Any]:
 
 
 def _to_function(tool: Mapping[str, Any]) -> dict[str, Any]:
-    names = {}
-    names["input_schema"] = "parameters"  # Anthropic's word
+    names = {"input_schema": "parameters"}  # Anthropic's word
     function = {names.get(key, key): value for key, value in tool.items() if key != "type"}
     return {"type": "function", "function": function}
 
@@ -443,7 +441,7 @@ def _read_entry(entry: Any, number: int) -> list[Message]:
         message["tool_calls"] = [message.pop("function_call")]
     if not content and isinstance(message.get("refusal"), str):  # as OpenAI has it
         content = message.pop("refusal")
-    is_silent = content is None and not others
+    is_silent = False
     if content is None:
         is_silent = others.keys() <= {*FIELDS}
     elif content in ([], [""]):
@@ -468,8 +466,7 @@ def _read_role_keys(entry: Mapping[str, Any], number: int) -> list[Message]:
     if not roles or None in roles.values():
         fault = f"has no role in message {number}, only {', '.join(map(str, entry))}"
         raise CellError(fault, "a message without a role")
-    turns = list(roles)
-    turns.sort(key=lambda key: _ORDER.index(roles[key]))
+    turns = sorted(roles, key=lambda key: _ORDER.index(roles[key]))
     return [{"role": roles[key], "content": _read_content(entry[key])} for key in turns]
 
 

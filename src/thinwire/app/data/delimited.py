@@ -50,10 +50,12 @@ class Form:
     is_valid: bool = False
 
 
-def read(file: File, encoding: str, is_named_so: bool) -> Table | None:
+def read(file: File, encoding: str, is_named_so: bool, has_texts: bool = True) -> Table | None:
     """Return the table in a text file, or None if it has none.
 
     ``is_named_so`` says that the file is named as a table, which may then have a single column.
+    Without ``has_texts``, no cell is expected to have line breaks or quotes, so that even a table
+    that is valid CSV is repaired.
     """
     with file.open() as stream:
         sample = io.TextIOWrapper(stream, encoding, "replace", "").read(_SAMPLE)
@@ -65,8 +67,9 @@ def read(file: File, encoding: str, is_named_so: bool) -> Table | None:
     form = _detect_form(lines, file.ending, is_named_so)
     if form is None:
         return None
-    others = _SEPARATORS if is_named_so else ""
-    form = _find_valid_form(lines, form, others, len(sample) == _SAMPLE) or form
+    if has_texts:
+        others = _SEPARATORS if is_named_so else ""
+        form = _find_valid_form(lines, form, others, len(sample) == _SAMPLE) or form
     omitted: dict[str, str] = {}
     usual = {",": "csv", "\t": "tsv"}
     notes = list(form.header.notes)

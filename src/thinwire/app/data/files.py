@@ -179,8 +179,7 @@ def find(
                 # Its folder may come first in the list, and the file is read only once.
                 file = dataclasses.replace(found, named=True, root=found.path)
             for inner in _unpack(file, left_out, 0) if packed or file.named else [file]:
-                name = inner.name
-                name = os.path.abspath(name)  # noqa: PTH100  which also resolves ".."
+                name = os.path.abspath(inner.name)  # noqa: PTH100  which also resolves ".."
                 if (key := (name, entry.spec, file.split)) not in seen:
                     seen.add(key)
                     origin = file.origin + inner.name.removeprefix(file.name)
@@ -269,7 +268,7 @@ def to_absolute(path: str) -> str:
     found = parse_path(path)
     # In a list, a name with commas is recognized only without a split behind it.
     is_ambiguous = "," in str(Path.cwd()) and any(entry.suffix for entry in found)
-    if len(found) > 1 and (is_ambiguous):
+    if len(found) > 1 and is_ambiguous:
         return path
     return ",".join(
         (str(Path(e.place).absolute()) if Path(e.place).exists() else e.place) + e.suffix

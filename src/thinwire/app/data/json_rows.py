@@ -43,14 +43,17 @@ def has_broken_start(table: Table) -> bool:
     return any(isinstance(row, BrokenRow) for _, row in itertools.islice(table.rows(), SAMPLE))
 
 
-def read(file: File, encoding: str) -> list[Table]:
-    """Return the tables in a file; several where it has a list of rows for each split."""
+def read(file: File, encoding: str, has_texts: bool = True) -> list[Table]:
+    """Return the tables in a file; several where it has a list of rows for each split.
+
+    With ``has_texts``, the usual keys of texts and of chats' ids show that an object is a row.
+    """
     try:
-        return _read_values(file, encoding, enter=True)
+        return _read_values(file, encoding, has_texts, enter=True)
     except DataError:
         if not _has_stray_first_line(file, encoding):
             raise
-    return _read_values(file, encoding, enter=False)
+    return _read_values(file, encoding, has_texts, enter=False)
 
 
 def _has_stray_first_line(file: File, encoding: str) -> bool:
@@ -63,7 +66,7 @@ def _has_stray_first_line(file: File, encoding: str) -> bool:
     return is_closed and not has_rows and second.startswith("{") and second.endswith("}")
 
 
-def _read_values(file: File, encoding: str, enter: bool) -> list[Table]:
+def _read_values(file: File, encoding: str, has_texts: bool, enter: bool) -> list[Table]:
     values = iter_values(file, encoding, enter)
     with_list = next(values)[1]
     start = next(values, None)
@@ -76,7 +79,7 @@ def _read_values(file: File, encoding: str, enter: bool) -> list[Table]:
             first = following[0]  # The list is a stray one among objects.
     form = "json" if with_list else "jsonl"
     keys = []
-    if isinstance(first[1], dict):
+    if has_texts and isinstance(first[1], dict):
         keys = [*map(fold_name, first[1])]
     has_ids = any(map(column_names.is_chat_id, keys))
     if with_list and conversations.is_message(first[1]) and not has_ids:  # one list a conversation

@@ -62,8 +62,10 @@ class Request:
     @functools.cached_property
     def size(self) -> int:
         """About how many bytes its files have when they are unpacked."""
-        others = 0 if self.validation is None else files.estimate_size(self.validation, True)
-        return files.estimate_size(self.path) + others
+        size = files.estimate_size(self.path)
+        if self.validation is not None:
+            size += files.estimate_size(self.validation, validating=True)
+        return size
 
     def read(self, folder: Path | None = None, **options: Any) -> Records:
         """Its records; in memory, or stored in ``folder``. ``options``: of ``records.load``."""
@@ -74,23 +76,12 @@ class Request:
 def load(request: Request, shared: Path | None = None) -> Records:
     """The records of a request: in memory, or stored ones where they are large. Raises DataError.
 
-    ``shared``: as ``store_if_large`` has it.
+    Other processes find stored records in the folder ``shared``.
     """
-    if found := store_if_large(request, shared):
-        return found
-    with contextlib.suppress(records.TooLargeError):
-        return request.read(most=LARGE if request.wanted.plain else min(LARGE, TOKENIZED))
-    return _load_or_store(request, shared)
-
-
-def store_if_large(request: Request, shared: Path | None = None) -> Records | None:
-    """Return the records of a request on disk, or None if they have at most ``LARGE`` bytes.
-
-    Other processes find the result in the folder ``shared``. Raises DataError.
-    """
-    is_there = shared is not None and _name_folder(request, shared).exists()
-    if not (is_there or request.size > LARGE):
-        return None
+    is_stored = shared is not None and _name_folder(request, shared).exists()
+    if not is_stored and request.size <= LARGE:
+        with contextlib.suppress(records.TooLargeError):
+            return request.read(most=LARGE if request.wanted.plain else min(LARGE, TOKENIZED))
     return _load_or_store(request, shared)
 
 
@@ -105,7 +96,7 @@ def _load_or_store(request: Request, shared: Path | None) -> Records:
             shared = Path(tempfile.mkdtemp(prefix="thinwire-"))
             remove = stack.callback(functools.partial(shutil.rmtree, shared, ignore_errors=True))
             # Windows deletes no open file: once more at the exit, after the records are closed
-            weakref.finalize(store_if_large, remove)
+            weakref.finalize(load, remove)
         if not (folder := _name_folder(request, shared)).exists():
             try:
                 _store(request, folder)

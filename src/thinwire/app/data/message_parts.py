@@ -117,8 +117,7 @@ def _unpack_parts(
             unread = {f"{key} in a part": True for key in sorted(others)}  # so that it is counted
             message |= {} if kind == "tool_result" else unread
         if kind == "tool_result":
-            call = {"tool_call_id": part.get("tool_use_id"), **unread}
-            call["name"] = part.get("name")
+            call = {"tool_call_id": part.get("tool_use_id"), **unread, "name": part.get("name")}
             results.append({speaker: "tool", "content": _get_value(part, "content") or "", **call})
         elif kind in ("tool_use", "tool_call"):
             function = {"name": part.get("name"), "arguments": _get_value(part, "input") or {}}

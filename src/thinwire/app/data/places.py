@@ -77,10 +77,7 @@ def assign_texts(places: Sequence[tuple[str, ...]]) -> list[Part | None]:
 
 
 def find_text_classes(places: Sequence[tuple[str, ...]]) -> list[str | None]:
-    """Return the class of each text: its first folder that is neither common to all nor a split.
-
-    With ``exact``, it is the first folder, whatever its name.
-    """
+    """Return the class of each text: its first folder that is not common to all, nor a split."""
     parts = assign_texts(places)
     has_parts = any(part is not None for part in parts)
     folders = [

@@ -77,10 +77,10 @@ def has_template(prompt: str) -> bool:
     return bool(_FIRST_TAG.match(prompt) or _LAST_TAG.search(prompt[-_END:]))
 
 
-def join_texts(pair: Record, prompt: str, answers: Sequence[str], separates: bool) -> Record:
-    """Return a pair as two plain texts. With ``separates``, no answer is glued to the prompt."""
+def join_texts(pair: Record, prompt: str, answers: Sequence[str]) -> Record:
+    """Return a pair as two plain texts, in which no answer is glued to the prompt."""
     gap = ""
-    if separates and not prompt[-1].isspace():
+    if not prompt[-1].isspace():
         gap = " "
         if has_template(prompt):  # An answer follows a tag directly, but not a role's name.
             gap = "\n" if prompt[-1].isalpha() else ""

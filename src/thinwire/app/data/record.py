@@ -35,7 +35,8 @@ class ImageFile:
     path: str
     name: str
     where: str
-    is_converted: bool = dataclasses.field(default=False, compare=False)  # Older runs lack it.
+    # A file of held-out records need not have this entry.
+    is_converted: bool = dataclasses.field(default=False, compare=False)
 
     @property
     def mark(self) -> str:

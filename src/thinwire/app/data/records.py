@@ -166,8 +166,7 @@ def load(
             error if str(validation) in str(error) else DataError(f"{validation}: {error}")
         ) from None
     until = math.inf if seconds is None else time.monotonic() + seconds
-    limit = most
-    reader = _Reader(wanted, until, folder, limit)
+    reader = _Reader(wanted, until, folder, most)
     reader.read(path, contents)
     if validation and others:
         reader.read(validation, reader.select_held_out(validation, others), "validation")
@@ -177,13 +176,7 @@ def load(
 class _Reader:
     """Collects the records of all files by split."""
 
-    def __init__(
-        self,
-        wanted: Wanted,
-        until: float = math.inf,
-        folder: Path | None = None,
-        most: float = math.inf,
-    ) -> None:
+    def __init__(self, wanted: Wanted, until: float, folder: Path | None, most: float) -> None:
         self._wanted, self._until, self._most, self._size = wanted, until, most, 0
         self._parts: dict[Part, RecordList | Writer] = {
             name: RecordList() if folder is None else Writer(folder / name) for name in PARTS
@@ -447,8 +440,7 @@ class _Reader:
             sample.add(row)
             account.rows += 1
             own = find_split(str(row.get(split))) if split and not into else part
-            is_skipped = own is None
-            if is_skipped and split and is_filled(row.get(split)):
+            if own is None and split and is_filled(row.get(split)):
                 account.leave_out(f"the split '{row[split]}'", [place])
                 continue
             try:
@@ -528,13 +520,11 @@ class _Reader:
         self, table: Table, sample: Sample, place: str, part: Part, skips_odd: bool = False
     ) -> Columns:
         """Return the columns that a sample shows; with ``skips_odd``, that its usual cells show."""
-        names = sample.columns
         rows: Rows = sample.rows
         if skips_odd:
             rows = odd_cells.blank_odd_cells(rows)
         return odd_cells.detect_beside_media(
-            lambda some: self._find_columns(table, names, some, place, part),
-            rows,
+            lambda some: self._find_columns(table, sample.columns, some, place, part), rows
         )
 
     def _find_columns(
@@ -575,7 +565,7 @@ class _Reader:
                 is_chat = found.kind != "text" and wanted.labelled is False and not wanted.plain
                 has_usual_name = found.kind != "text" or column_names.is_usual(found.text[0])
                 is_usual = has_usual_name or found.label
-                # Stored runs have chosen the texts if the first image was not at its path.
+                # A table goes before the texts only if its first image is where it says.
                 reader = RowReader(table, found, wanted, guesses_files=False)
                 for place, row in _iter_weighed_rows(table) if is_usual else ():
                     rest -= record.size if (record := reader.record(place, row)) else 0
@@ -680,7 +670,7 @@ class _Reader:
         if not self._wanted.labelled:
             notes += record_notes.list_odd_contents(found.train)
         notes += self._notes
-        if not (self._wanted.tagged):
+        if not self._wanted.tagged:
             notes += labels.list_warnings(found.classes)
         return dataclasses.replace(found, notes=tuple(notes))
 
@@ -710,8 +700,8 @@ def _iter_abridged_rows(table: Table) -> Iterator[Row]:
 def _iter_weighed_rows(table: Table) -> Iterator[Row]:
     """Yield the rows that count against the texts in a table's folder. Raises DataError.
 
-    Stored runs have chosen by the rows above the first broken one. None of them can have had one
-    among the first rows of JSON.
+    Only the rows above the first broken one count. Among the first rows of JSON, by which its
+    columns are found, a broken one is skipped instead.
     """
     for number, (place, row) in enumerate(table.rows()):
         if not isinstance(row, BrokenRow):

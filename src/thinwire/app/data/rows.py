@@ -35,6 +35,8 @@ from thinwire.app.data.unusable import MAX_PLACES, Faults
 from thinwire.utils.errors import DataError
 
 _VALUES, _MOST_ROWS = 64, 2000  # of a column, and of a sample
+#: The keys of a message that no chat template writes, or that each has to write.
+_UNCOUNTED_KEYS = ("role", "content", COMPLETION, conversations.TEMPLATE_ARGUMENTS)
 _TYPED = ("json", "jsonl", "parquet", "arrow")  # Other formats have lists as texts.
 _SEVERAL = "it has several answers, of which the first is taken"
 BETWEEN = "\n\n"  # an instruction and its context
@@ -177,8 +179,7 @@ class RowReader:
         try:
             record = self._record(place, row, found, unused)
         except conversations.EmptyError as error:
-            reason = error.reason
-            self.account.leave_out(reason, [place])
+            self.account.leave_out(error.reason, [place])
             return None
         self._add_images(record, row, found, unused)
         if self.wanted.images:
@@ -322,7 +323,7 @@ class RowReader:
         why = texts and self._explain_plain(found, texts, bool(frame))
         if texts and why:
             unused |= dict.fromkeys(frame, why)
-            record = preferences.join_texts(record, texts[0], texts[1:], True)
+            record = preferences.join_texts(record, texts[0], texts[1:])
         else:
             record = preferences.mark_prompt(record)
         if texts or isinstance(chosen, str):
@@ -374,7 +375,7 @@ class RowReader:
         name, value = found.text[0], row.get(found.text[0])
         if found.kind == "exchange":
             value = _build_prompt([row.get(column) for column in found.text])
-        if _is_empty(value) and not ((shows_image) and isinstance(value, str)):
+        if _is_empty(value) and not (shows_image and isinstance(value, str)):
             raise conversations.EmptyError("", "no text")
         is_exchange = found.kind == "exchange"
         # A loss on all answers must not take those in a prompt for something to learn.
@@ -454,9 +455,7 @@ class RowReader:
         self, chat: list[Message], found: Columns, name: str, value: Any, unused: dict[str, str]
     ) -> list[Message]:
         """Return a chat with the ``value`` of one of the columns in ``found.frame``."""
-        if not value:
-            return chat
-        if not is_filled(value) or value == "[]":
+        if not value or not is_filled(value) or value == "[]":
             return chat
         if name == found.history:
             return [*conversations.read(value), *chat]
@@ -476,9 +475,8 @@ class RowReader:
             raise conversations.EmptyError("", "no answer")
         if isinstance(answer, str):
             return answer
-        is_ranked = self.wanted.preferences
         is_list = isinstance(answer, list) and all(isinstance(x, str | list) for x in answer)
-        if is_ranked and is_list:
+        if self.wanted.preferences and is_list:
             if len(answer) > 1 and not is_rejected:
                 raise ValueError("lists several answers; write one chosen answer in each row")
             if len(answer) > 1:
@@ -499,11 +497,6 @@ class RowReader:
             unused[name] = _SEVERAL
         return first
 
-    @functools.cached_property
-    def _uncounted_keys(self) -> tuple[str, ...]:
-        """The keys of a message that no chat template writes, or that each has to write."""
-        return "role", "content", COMPLETION, conversations.TEMPLATE_ARGUMENTS
-
     def _count_fields(self, record: Record, start: int = 0) -> None:
         messages, fields = record.content, self.account.fields
         for place, message in enumerate(messages[start:], start):
@@ -511,7 +504,7 @@ class RowReader:
                 continue
             is_earlier = _is_earlier(messages, place)
             for key in message:
-                if key not in self._uncounted_keys:
+                if key not in _UNCOUNTED_KEYS:
                     at = message["role"], key, is_earlier
                     if at not in fields:
                         fields[at] = Field(key, messages, place, record.where, record.exchange)

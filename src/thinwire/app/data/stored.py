@@ -195,8 +195,7 @@ class Position:
 
 
 class Writer:
-    """Writes records into a new ``folder``; ``close`` ends it. ``packs``: whether plain messages
-    are stored as such, which changes the digest."""
+    """Writes records into a new ``folder``; ``close`` ends it."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True)

@@ -234,10 +234,10 @@ def _slice_rows(content: Table | Document, first: int, end: int) -> Table | Docu
     )
 
 
-def read_file(file: File, left_out: LeftOver) -> list[Table]:
-    """Return the tables in one file; none where it is something else."""
+def read_labels(file: File, left_out: LeftOver) -> list[Table]:
+    """Return the tables in a file that may list images with their classes; none if it has none."""
     try:
-        content = _read_content(file, None, left_out)
+        content = _read_content(file, None, left_out, has_texts=False)
     except _Unreadable:
         return []
     if isinstance(content, Document):
@@ -279,16 +279,20 @@ def _start(table: Table) -> list[list[str]]:
 
 
 def _read_content(
-    file: File, form: str | None, left_out: LeftOver, tagged: bool = False
+    file: File, form: str | None, left_out: LeftOver, tagged: bool = False, has_texts: bool = True
 ) -> list[Table] | Document:
-    """Return the tables or the text in a file."""
+    """Return the tables or the text in a file.
+
+    ``has_texts`` says that cells may be texts or chats, which have to stay as they were written.
+    Otherwise they are only short names, in which a line break or a control character is damage.
+    """
     head = file.head()
     if not head:
         raise _Unreadable("empty")
     if head.startswith(_POINTER):
         raise DataError(f"{file.name} is only a Git LFS pointer: run git lfs pull in its folder")
     if form in ("parquet", "arrow") or (form is None and columnar.is_columnar(head)):
-        return [columnar.read(file, head, True)]
+        return [columnar.read(file, head, restores_values=has_texts)]
     book = workbook.detect_format(file, head) if form in (None, "xlsx") else None
     if book is not None or form == "xlsx":
         return workbook.read(file, left_out, book or "xlsx")
@@ -298,7 +302,7 @@ def _read_content(
         if re.match(start, head, re.DOTALL):
             raise _Unreadable(kind)
     is_table = form is not None or _NAMED_TABLE.search(_get_basename(file)) is not None
-    is_trusted = is_table and form != "text"
+    is_trusted = has_texts and is_table and form != "text"
     encoding = encodings.detect(file, is_trusted)
     if encoding is None:
         raise _Unreadable("neither a table nor a text")
@@ -307,10 +311,11 @@ def _read_content(
     if form == "text" or (form is None and _PROSE.fullmatch(file.ending)):
         return _make_document(file, encoding)
     if form in ("json", "jsonl") or (form is None and _is_json(file, encoding, head)):
-        return [_note_encoding(table, encoding) for table in json_rows.read(file, encoding)]
+        found = json_rows.read(file, encoding, has_texts)
+        return [_note_encoding(table, encoding) for table in found]
     if is_table and _WEB_PAGE.match(head):
         raise DataError(f"{file.name} is a web page; open it in a spreadsheet, save it as .xlsx")
-    if table := delimited.read(file, encoding, is_table):
+    if table := delimited.read(file, encoding, is_table, has_texts):
         return [_note_encoding(table, encoding)]
     if is_table:
         raise _Unreadable("a table without a row")

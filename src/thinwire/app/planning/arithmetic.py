@@ -8,7 +8,6 @@ import torch
 
 from thinwire import optim
 from thinwire.app.config.config import Config
-from thinwire.utils import devices
 from thinwire.utils.products import find_fastest_dtype, propose_dtype
 
 _HALF_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
@@ -35,12 +34,10 @@ class Arithmetic(NamedTuple):
 
 def resolve_arithmetic(config: Config, device: torch.device, may_time: bool = True) -> Arithmetic:
     """Return how the stages of a run compute on a device, on which this ``may_time`` products."""
+    fastest = "float32"
     if config.uses_fastest_dtype and device.type != "cpu":
         fastest = find_fastest_dtype(device) if may_time else propose_dtype(device)
-        return choose_arithmetic(config, device.type, fastest)
-    # Runs with earlier rules have begun in bfloat16 on every AMD card.
-    has_bf16 = devices.has_bf16(device) or (device.type == "cuda" and bool(torch.version.hip))
-    return choose_arithmetic(config, device.type, "bfloat16" if has_bf16 else "float32")
+    return choose_arithmetic(config, device.type, fastest)
 
 
 def choose_arithmetic(config: Config, device_type: str, fastest: str) -> Arithmetic:
@@ -48,8 +45,7 @@ def choose_arithmetic(config: Config, device_type: str, fastest: str) -> Arithme
     precision = config.train.precision
     is_narrow = config.model.dtype == "bfloat16"
     stored = "bfloat16" if is_narrow else "float32"
-    if device_type == "cpu":  # It follows the settings, so that no timing changes a resumed run.
-        fastest = stored
+    # A CPU follows the settings, so that no timing changes a resumed run.
     if config.uses_fastest_dtype and device_type != "cpu":
         dtype = fastest
         if dtype == "float16" and optim.optimizer(config.train.optimizer).takes_closures:
@@ -58,8 +54,6 @@ def choose_arithmetic(config: Config, device_type: str, fastest: str) -> Arithme
             return Arithmetic(dtype, is_converted=dtype != stored)
     elif precision in _HALF_DTYPES:
         dtype = _HALF_DTYPES[precision]
-    elif precision == "auto" and config.has_bf16_vocab and fastest == "bfloat16":
-        dtype = fastest
     else:
         return Arithmetic(stored)
     # Autocast would keep a copy in float16 of each weight that is in bfloat16.

@@ -63,7 +63,6 @@ class Microbatching(NamedTuple):
         has_own_widths: Whether each micro-batch is only as wide as its longest text.
         declared_rows: The rows of a micro-batch with which the stages are declared.
         padded_rows: The size to which each batch is padded, if some edges are left to torch.
-        splits: Whether the micro-batches of a small step are split, so that stages overlap.
     """
 
     share: int
@@ -77,7 +76,6 @@ class Microbatching(NamedTuple):
     declared_rows: int = 1
     padded_rows: int | None = None
     sharing: PrefixSharing = PrefixSharing()
-    splits: bool = False
 
     @classmethod
     def from_config(
@@ -116,7 +114,6 @@ class Microbatching(NamedTuple):
             declared_rows=1 if pipeline.microbatch_tokens else config.microbatch_rows,
             padded_rows=padded_rows,
             sharing=sharing,
-            splits=True,
         )
 
     @property
@@ -187,8 +184,7 @@ class Microbatching(NamedTuple):
             for prefix, same_prefix in itertools.groupby(ascending, prefixes.__getitem__):
                 suffixes = [(size[0] - len(prefix), *size[1:]) for size in sizes]
                 groups += self._group_by_tokens([*same_prefix], suffixes, self.tokens, len(prefix))
-            if self.splits:
-                groups = self._split_for_overlap(groups, sizes, prefixes, self.tokens)
+            groups = self._split_for_overlap(groups, sizes, prefixes, self.tokens)
         else:
             # Rows of like lengths save padding. Where there is none, mixed ones even the work out.
             rows = torch.tensor(range(len(sizes)) if self.packs else ascending)

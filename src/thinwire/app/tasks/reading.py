@@ -22,7 +22,8 @@ def make_gpt_data_request(data: DataConfig) -> Request:
 
 def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -> Request:
     """Return the request for the texts of a pretrained model that already has ``classes``."""
-    data, kind, form = config.data, KINDS[config.model.kind], config.data.format
+    data = config.data
+    kind = KINDS[config.model.kind]
     assert data.path is not None
     labelled = kind not in (CAUSAL, SEQ2SEQ)
     columns = Wanted(
@@ -41,7 +42,9 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
         copied_from=data.copied_from,
     )
     names = tuple(classes or ())
-    return Request(data.path, columns, form, data.validation_path, names, data.held_out, data.seed)
+    return Request(
+        data.path, columns, data.format, data.validation_path, names, data.held_out, data.seed
+    )
 
 
 def why_field_unused(field: Field) -> str:

@@ -32,7 +32,7 @@ def settle_allowance(
 
     ``saved_bytes`` is the space that the run already takes on this machine.
     """
-    if not (is_caching_budget(config.plan.forward)):
+    if not is_caching_budget(config.plan.forward):
         return None
     # A machine has the number of its first rank.
     machine = place.rank - run_folder.local_rank % place.local_world_size

@@ -46,7 +46,7 @@ def list_mask_forms(config: Any) -> list[MaskForm]:
     return [*forms, MaskForm.FULL]
 
 
-def find_windows(config: Any, texts: FlatTexts) -> dict[str, int]:
+def _find_windows(config: Any, texts: FlatTexts) -> dict[str, int]:
     """Return the windows that are shorter than the longest text, by the type of their layers."""
     config = config.get_text_config()
     windows = {kind: getattr(config, name, None) for kind, name in _WINDOWS.items()}
@@ -59,7 +59,6 @@ def make_arguments(
     texts: FlatTexts,
     like: Tensor,
     may_split: bool = True,
-    may_split_windows: bool = True,
 ) -> dict[str, Any]:
     """Return ``position_ids`` and ``attention_mask`` for a model's ``forward``.
 
@@ -69,13 +68,12 @@ def make_arguments(
         texts: The texts of the pass.
         like: A tensor with the device and the dtype of the hidden states.
         may_split: Whether attention may run text by text.
-        may_split_windows: Whether it may do so in layers with a window too.
     """
     config = config.get_text_config()
     positions, last_seers = devices.upload(texts.label_tokens(), like.device)
     columns = torch.arange(texts.width, device=like.device)
     visible = (columns[:, None] <= last_seers[:, None, None, :]).tril()
-    windows = find_windows(config, texts)
+    windows = _find_windows(config, texts)
 
     def finish(visible: Tensor, has_window: bool) -> Tensor:
         if get_attention(config) != "sdpa":  # Eager attention adds the mask to its scores.
@@ -85,7 +83,7 @@ def make_arguments(
             return visible
         mask: Any = visible.as_subclass(_TextsMask)
         mask.has_window = has_window
-        if texts.is_one_full_row and (may_split_windows or not has_window):
+        if texts.is_one_full_row:
             mask.segments = texts.split_into_segments()
         return mask  # type: ignore[no-any-return]
 

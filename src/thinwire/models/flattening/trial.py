@@ -61,9 +61,8 @@ class Flattening(NamedTuple):
             planned: The positions of the largest pass, for which there is enough memory.
         """
         assert self.mask_form is not None
-        may_split = True
-        may_split = (may_split or texts.longest_prefix > 0) and not torch.compiler.is_compiling()
-        arguments = make_arguments(config, self.mask_form, texts, like, may_split, True)
+        may_split = not torch.compiler.is_compiling()
+        arguments = make_arguments(config, self.mask_form, texts, like, may_split)
         if not self.mixers:
             yield arguments
             return
@@ -79,7 +78,7 @@ def try_flattening(model_class: type, config: Any) -> Flattening:
     """Return how a causal language model of the transformers library flattens texts.
 
     A configuration may ask for the model's own router loss, which fails on the masks of flattened
-    texts. Stages never compute that loss, so the trial does so only ``with_router_loss``.
+    texts. Stages never compute that loss, so the trial does not either.
     """
     if getattr(config.get_text_config(), "output_router_logits", False):
         config = copy.deepcopy(config)

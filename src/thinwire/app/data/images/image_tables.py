@@ -30,10 +30,8 @@ def find(path: str, label: str | None = None, validating: bool = False) -> Pictu
 
     ``label``: the column with their classes, None to find it.
     """
-    contents, root = (
-        tables.read(path, None, False, validating),
-        files.get_roots(path),
-    )
+    contents = tables.read(path, validating=validating)
+    root = files.get_roots(path)
     named = places.assign_tables([places.split_below(t.path, root) for t in contents.tables])
     rows_of: dict[Part, list[_Rows]] = {}
     for table, by_name in zip(contents.tables, named, strict=True):

@@ -196,7 +196,7 @@ def _build_split(images: Iterable[_LabelledImage], class_of_label: dict[str, str
 def _iter_tables(other_files: Iterable[File], left_out: LeftOver) -> Iterator[Table]:
     for file in other_files:
         if file.ending in _TABLE_ENDINGS and not _SAMPLE_SUBMISSION.fullmatch(_get_stem(file)):
-            yield from tables.read_file(file, left_out)
+            yield from tables.read_labels(file, left_out)
         else:
             left_out.add(file.name, "no picture")
 

@@ -46,15 +46,10 @@ class _NoClassesError(DataError):
     """Images that no folders divide into classes."""
 
 
-def find(
-    path: str,
-    label: str | None = None,
-    validating: bool = False,
-) -> Pictures | None:
+def find(path: str, label: str | None = None, validating: bool = False) -> Pictures | None:
     """Return the images of ``path``, or None if there are none.
 
-    With ``first``, only the files and split names of the first release count. ``label`` is the
-    column with the classes, if a table has them. ``rules`` and ``validating`` are as in
+    ``label`` is the column with the classes, if a table has them. ``validating`` is as in
     ``files.find``. Raises a one-line DataError if the classes can't be determined.
     """
     confinement.check(path)
@@ -145,9 +140,9 @@ def add_validation(pictures: Pictures, path: str, label: str | None = None) -> P
     if others is None:
         raise DataError(f"{path} has no images to validate on")
     named = _make_class_lookup(pictures.classes)
-    part = others.parts["train"]
-    part = others.parts.get("validation") or others.parts.get("test") or part
-    if any(file.part or file.entry.spec for file in files.find(path, LeftOver(), False, True)):
+    part = others.parts.get("validation") or others.parts.get("test") or others.parts["train"]
+    found = files.find(path, LeftOver(), packed=False, validating=True)
+    if any(file.part or file.entry.spec for file in found):
         trained = {picture.where for picture in pictures.parts["train"].pictures()}
         if any(picture.where in trained for picture in part.pictures()):
             raise DataError(f"{path} has images that are trained on; name another split")
@@ -174,7 +169,7 @@ def _get_folders(file: File, path: str) -> tuple[str, ...]:
                 place = PurePosixPath(file.name.removeprefix(root + "/")).parts
                 name = PurePosixPath(root).name
                 if len(place) == 1:
-                    return (name, *place) if len(place) == 1 or find_split(name) else place
+                    return (name, *place)
                 parts = assign_splits([PurePosixPath(other).name for other in roots])
                 return (parts[name] or "train", *place) if any(parts.values()) else place
     return places.split_below(file.name, path)
@@ -253,8 +248,7 @@ def _drop_others(found: Sequence[Placed], left_out: LeftOver) -> list[Placed]:
 
 def _group_by_split(path: str, found: Sequence[Placed]) -> dict[Part, list[Placed]]:
     """Group images by the split that a folder above or below their class names."""
-    above = {place[0]: find_split(place[0]) for place, _ in found if len(place) > 1}
-    above = assign_splits(above)
+    above = assign_splits(dict.fromkeys(place[0] for place, _ in found if len(place) > 1))
     held = [name for name, part in above.items() if part]
     for name in above.keys() - held:
         above[name] = "train" if any(are_twins(name, other) for other in held) else None

@@ -317,9 +317,7 @@ class Balancer:
         """Return the micro-batching of a replica, with one stage on each rank."""
         ranks = layout.ranks
         work = self.work
-        return Microbatching(
-            share, work.batch, count, tokens, ranks, ranks, work.packs, splits=work.splits
-        )
+        return Microbatching(share, work.batch, count, tokens, ranks, ranks, work.packs)
 
     def _microbatch_tokens(self, microbatching: Microbatching) -> tuple[int, ...]:
         extent = self.work.extent

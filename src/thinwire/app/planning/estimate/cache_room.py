@@ -125,8 +125,7 @@ class CacheRoom:
             is_short = self._find_ram(machine, ends) < STEPS_IN_RAM * self.need.step_bytes
             if is_short and self.spaces[machine].rank_disk:
                 return False
-        least = _MIN_SHARE
-        return self.estimate_share(holders, replicas) >= least
+        return self.estimate_share(holders, replicas) >= _MIN_SHARE
 
     def count_disk_bytes(self, holders: Sequence[Holder], replicas: int = 1) -> float:
         """Return the most bytes that the references of all samples take on one machine."""

@@ -121,7 +121,6 @@ class ModelWorkload:
         sample_noun: See ``Task``.
         has_images: Whether the samples have images, which only the first machine can read.
         first_blocks: The least number of blocks in the first stage.
-        splits: See ``Microbatching``.
         exchange: The default exchange of the replicas' gradients.
     """
 
@@ -146,7 +145,6 @@ class ModelWorkload:
     sample_noun: str = "sample"
     has_images: bool = False
     first_blocks: int = 1
-    splits: bool = False
     exchange: str = DEFAULT
 
     @property
@@ -206,7 +204,6 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         sample_noun=task.sample_noun,
         has_images=data.images is not None,
         first_blocks=data.first_blocks,
-        splits=True,
         exchange=choose_exchange(config),
     )
     return work, model

@@ -104,8 +104,7 @@ def default_schemes(links: int, caches: bool, trains_all: bool, is_weighted: boo
 
 def can_use_bit_budgets(config: Config) -> bool:
     """Return whether a run is of a kind that takes the budgets by default."""
-    task = KINDS[config.model.kind]
-    return task in TEXTS
+    return KINDS[config.model.kind] in TEXTS
 
 
 def list_budgets(config: Config, caches: bool, links: int | None = None) -> list[Pair]:

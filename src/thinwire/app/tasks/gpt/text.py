@@ -9,7 +9,6 @@ from __future__ import annotations
 import bisect
 import hashlib
 import json
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from importlib import resources
@@ -31,9 +30,7 @@ from thinwire.app.data.table import LeftOut, count_causes
 from thinwire.app.tasks import batches, reading
 from thinwire.app.tasks.base import IGNORED, Data
 from thinwire.app.tasks.batches import Batch
-from thinwire.utils import confinement
 from thinwire.utils.console.errors import blame
-from thinwire.utils.disk import by_name
 from thinwire.utils.errors import DataError
 
 VOCABULARY = 256
@@ -68,16 +65,11 @@ class StreamTokens:
 class ChunkSamples(batches.Samples):
     """A stream of tokens that is cut into chunks of ``context``; a short last chunk is padded.
 
-    ``loss_mask`` marks the tokens that the loss counts; None means all. With ``limit``, only that
-    many samples from the start are used.
+    With ``limit``, only that many samples from the start are used.
     """
 
     def __init__(
-        self,
-        tokens: Tensor | bytes | TextStream,
-        context: int,
-        limit: int | None = None,
-        loss_mask: Tensor | None = None,
+        self, tokens: Tensor | bytes | TextStream, context: int, limit: int | None = None
     ) -> None:
         if isinstance(tokens, bytes):
             tokens = torch.frombuffer(bytearray(tokens), dtype=torch.uint8)
@@ -85,7 +77,6 @@ class ChunkSamples(batches.Samples):
         self.context = context
         count = max(0, -(-(len(tokens) - 1) // context))  # the last token is only a target
         self.count = count if limit is None else min(limit, count)
-        self._loss_mask = loss_mask
 
     def __len__(self) -> int:
         return self.count
@@ -102,13 +93,9 @@ class ChunkSamples(batches.Samples):
         following = (positions + 1).clamp(max=last)
         target = self.tokens[following].long()
         target[positions >= last] = IGNORED
-        if self._loss_mask is not None:
-            target[~self._loss_mask[following]] = IGNORED
         return Batch(inputs, target, indices, self.valid_lengths(indices))
 
     def count_targets(self, indices: Tensor) -> int:
-        if self._loss_mask is not None:
-            return int((self.get_batch(indices).target != IGNORED).sum())
         return int(self.valid_lengths(indices).sum())
 
     def count_tokens(self, indices: Tensor) -> int:
@@ -199,7 +186,7 @@ class _Corpus:
 def _read_corpus(config: DataConfig, cache_dir: Path | None) -> _Corpus:
     """Read the texts of ``--data.path``. A table has them in one of its columns."""
     if config.path is None:
-        return _Corpus(*read_documents(config.path))
+        return _Corpus(read_built_in_text(), {})
     with blame("--data.path", DataError):
         return _corpus_from_records(
             large.load(reading.make_gpt_data_request(config), cache_dir), config
@@ -211,10 +198,8 @@ def _corpus_from_records(dataset: Records, config: DataConfig) -> _Corpus:
     if dataset.test is not None:
         unused.append(LeftOut("the test split", "texts to test on", len(dataset.test)))
     left_out = *dataset.account(reading.why_field_unused), *unused
-    root, skipped = (
-        files.get_roots(str(config.path)),
-        dataset.skipped | count_causes(unused),
-    )
+    root = files.get_roots(str(config.path))
+    skipped = dataset.skipped | count_causes(unused)
     validation = {} if dataset.validation is None else _texts_by_name(dataset.validation, root)
     if isinstance(dataset.train, StoredRecords):
         stream = TextStream(dataset.train, _SEPARATOR)
@@ -232,50 +217,10 @@ def _texts_by_name(rows: Iterable[Record], root: str) -> dict[str, bytes]:
     return texts
 
 
-def read_documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:
-    """Return the UTF-8 files of ``--data.path`` by name, and counts of skipped files by reason."""
-    if path is None:
-        return _read_built_in_text(), {}
-    confinement.check(path)
-    root = Path(path)
-    try:
-        if not root.is_dir():
-            content = root.read_bytes()
-            if fault := rejection_reason(content):
-                raise ConfigError(f"--data.path: {root} is {fault}")
-            return {root.name: content}, {}
-        paths = sorted((file for file in root.rglob("*") if file.is_file()), key=by_name)
-    except OSError as error:
-        raise ConfigError(f"--data.path: can't read {path}: {error.strerror}") from None
-    texts: dict[str, bytes] = {}
-    skipped: Counter[str] = Counter()
-    for file in paths:
-        name = file.relative_to(root)
-        if any(part.startswith(".") for part in name.parts):
-            skipped["hidden"] += 1
-            continue
-        confinement.check(file)
-        try:
-            content = file.read_bytes()
-        except OSError as error:
-            raise ConfigError(f"--data.path: can't read {file}: {error.strerror}") from None
-        if fault := rejection_reason(content):
-            skipped[fault] += 1
-        else:
-            texts[name.as_posix()] = content
-    if not texts:
-        others = ", ".join(f"{number} {reason}" for reason, number in skipped.items())
-        raise ConfigError(
-            f"--data.path: no UTF-8 text among the {len(paths)} files in {path}"
-            + (f" ({others})" if others else "")
-        )
-    return texts, dict(skipped)
-
-
-def _read_built_in_text() -> dict[str, bytes]:
+def read_built_in_text() -> dict[str, bytes]:
     """Return the topics of Python's language reference.
 
-    They come from one fixed release, so that every Python version trains on the same text.
+    They come from one fixed release of Python, so that every version trains on the same text.
     """
     packed = (
         resources.files("thinwire.app.tasks.gpt").joinpath("texts", _BUILT_IN_FILE).read_bytes()
@@ -290,23 +235,10 @@ def write_built_in_text(folder: Path) -> Path:
     It is one text, so that its end is held out. Topics would overlap with those trained on.
     """
     file = folder / "python-reference.txt"
-    content = _SEPARATOR.join(_read_built_in_text().values())
+    content = _SEPARATOR.join(read_built_in_text().values())
     if not file.is_file() or file.read_bytes() != content:  # Other runs may be reading it.
         file.write_bytes(content)
     return file
-
-
-def rejection_reason(content: bytes) -> str | None:
-    """Return why a file can't be trained on, or None if it can."""
-    if not content:
-        return "empty"
-    if b"\0" in content:
-        return "binary, not text"
-    try:
-        content.decode()
-    except UnicodeDecodeError:
-        return "not UTF-8 text"
-    return None
 
 
 def _split_documents(

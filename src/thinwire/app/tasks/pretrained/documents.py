@@ -20,9 +20,8 @@ _PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
 
 def splits_texts(config: Config) -> bool:
     """Return whether a run splits long plain texts even without packing."""
-    is_default = not config.train.dpo
     is_causal = KINDS[config.model.kind] == CAUSAL
-    return is_causal and is_default and config.data.long_texts in (None, "split")
+    return is_causal and not config.train.dpo and config.data.long_texts in (None, "split")
 
 
 def count_samples(tokenizer: Tokenizer, context: int, records: Sequence[Record]) -> int:

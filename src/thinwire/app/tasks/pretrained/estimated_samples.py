@@ -1,7 +1,7 @@
 """Samples of large data that are tokenized when a step needs them, and cut by estimated lengths.
 
-This file is frozen, since the stored runs of releases up to 2b6fd98b resume with these samples. It
-also serves classifiers, and jobs that only look at a sample. New runs take ``large_split.py``.
+They serve ``--data.estimate-lengths``, classifiers, and jobs that only look at a sample. Other runs
+take ``large_split.py``.
 """
 
 from __future__ import annotations
@@ -128,9 +128,8 @@ def make_stored_split(
             splits = False  # Packing splits such a corpus without holding it in memory.
         if splits and (records.sizes[records.mark_texts()] > builder.context).any():
             return None
-        packed = builder.packed
         # A long text is only found during training, when it is too late to refuse it.
-        builder = dataclasses.replace(builder, packed=packed, may_truncate=True)
+        builder = dataclasses.replace(builder, may_truncate=True)
     return StoredSplit(records, builder, windows)
 
 
@@ -198,7 +197,7 @@ class WindowSamples(ChunkSamples):
     If ``end`` is given, the texts that this token ends do not see each other.
     """
 
-    def __init__(self, stream: TokenStream, limit: int | None, end: int | None = None) -> None:
+    def __init__(self, stream: TokenStream, limit: int | None, end: int | None) -> None:
         length = stream.num_samples * stream.context + 1
         super().__init__(torch.zeros(1).expand(length), stream.context, limit)
         self.stream, self._end = stream, end
@@ -258,8 +257,7 @@ class RecordSamples(TextSamples):
         if self._latest is None or self._latest[0] != key:
             records = [self._records[row] for row in self.selected[indices].tolist()]
             split = _tokenize_or_blank(self._builder, records, self._builder.build_split)
-            tokens = split.tokens
-            samples = TextSamples(tokens, self.context, self.pad, split.labels, separate=True)
+            samples = TextSamples(split.tokens, self.context, self.pad, split.labels)
             batch = samples.get_batch(torch.arange(len(indices)))
             self._latest = key, dataclasses.replace(batch, sample_ids=indices)
         return self._latest[1]
@@ -349,7 +347,7 @@ class PackedSamples(TextSamples):
         before = torch.tensor([0, *(len(tokens.ids) for tokens in groups[:-1])]).cumsum(0)
         spans = before + torch.tensor(firsts), before + torch.tensor(ends)
         joined = concat_tokens(groups)
-        samples = TextSamples(joined, self.context, self.pad, spans=spans, separate=True)
+        samples = TextSamples(joined, self.context, self.pad, spans=spans)
         batch = samples.get_batch(torch.arange(len(indices)))
         return dataclasses.replace(batch, sample_ids=indices)
 

@@ -9,15 +9,14 @@ from thinwire.app.tasks.pretrained.facts import load_facts
 from thinwire.models.flattening.trial import Flattening
 
 
-def choose_flattening(stage: Any, config: Config, context: int, is_traced: bool) -> Flattening:
+def choose_flattening(stage: Any, config: Config, context: int) -> Flattening:
     """Return how the stages of a run's causal model flatten texts of up to ``context`` tokens."""
-    hf_config = stage.model_config
-    if not (stage.model_part.can_flatten):
+    if not stage.model_part.can_flatten:
         return Flattening()
     flattening = load_facts(config).flattening
     if flattening.mixers and config.train.compile is not None:
         return Flattening(obstacle="its recurrent layers can't be compiled for flattened texts")
-    if flattening.shares_prefixes and _switches_frequencies(hf_config, context):
+    if flattening.shares_prefixes and _switches_frequencies(stage.model_config, context):
         obstacle = "the model's rotary embedding depends on the length of the whole text"
         return flattening._replace(shares_prefixes=False, obstacle=obstacle)
     return flattening

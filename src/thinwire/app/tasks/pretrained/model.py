@@ -155,8 +155,7 @@ class Pretrained(Model):
         self.is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
         self._flattening = Flattening()
         if self.is_by_position and trains:
-            is_traced = isinstance(adapter, Watched)
-            self._flattening = choose_flattening(self.stages[0], config, context, is_traced)
+            self._flattening = choose_flattening(self.stages[0], config, context)
         for stage in self.stages:
             stage.flattening = self._flattening
         self.can_pack = self.is_by_position and all(stage.packs for stage in self.stages)
@@ -223,7 +222,7 @@ class Pretrained(Model):
         return [stop - first for first, stop in itertools.pairwise((0, *ends))]
 
     def _add_router_loss(self) -> None:
-        """Add the load-balancing loss of a mixture of experts, unless the run began without it."""
+        """Add the load-balancing loss of a mixture of experts."""
         config = self.config
         if KINDS[config.model.kind] != CAUSAL:
             return
@@ -383,8 +382,8 @@ class Pretrained(Model):
     @functools.cached_property
     def _narrows_tables(self) -> bool:
         """Whether all frozen tables of tokens are held in bfloat16, as they are stored."""
-        may_narrow = self.config.has_bf16_vocab
-        return may_narrow and is_stored_in_bf16(load_config(self.config.model.files))
+        config = self.config
+        return config.has_bf16_vocab and is_stored_in_bf16(load_config(config.model.files))
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         load = load._replace(positions=load.positions or self.context)
@@ -422,7 +421,7 @@ class Pretrained(Model):
         return footprint.math_attention_dtypes(self.base.config, self.config, device)
 
     def reduce_memory(self, stages: Sequence[Any]) -> None:
-        """Skip padding and compute the head in chunks, unless the run began otherwise."""
+        """Skip padding and compute the head in chunks."""
         config, last = self.config, stages[-1]
         if config.has_own_widths and self.is_by_position:
             for stage in stages:

@@ -219,9 +219,9 @@ class SplitBuilder:
         labels = torch.tensor(list(map(self.class_index, records)))
         return TextSplit(tokens, labels, compress_locations(records))
 
-    def pack_split(self, split: TextSplit, whole: bool = False) -> TextSplit:
-        """Return a split with its ``spans``, if it has any; ``whole`` is as in ``Texts``."""
-        if not (whole or (self.packed)):
+    def pack_split(self, split: TextSplit) -> TextSplit:
+        """Return a split with its ``spans``, if texts are packed."""
+        if not self.packed:
             return split
         spans = torch.stack(pack_sample_bounds(split.tokens, self.context), dim=1)
         return dataclasses.replace(split, spans=spans)

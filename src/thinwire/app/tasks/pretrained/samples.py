@@ -95,6 +95,9 @@ def describe_texts(shared: Tensor, totals: Tensor) -> Tensor:
 class TextSamples(batches.Samples):
     """Texts as samples of at most ``context`` tokens; longer texts are truncated.
 
+    The last token of a text is an input too, as in transformers, where the routers of a mixture of
+    experts count it.
+
     Args:
         tokens: The tokens of the texts.
         context: The maximum length of a sample.
@@ -102,10 +105,8 @@ class TextSamples(batches.Samples):
         labels: One int64 target for each text. By default, the target is the next token.
         limit: The maximum number of texts. They are evenly spread, since the texts may be sorted by
             class.
-        spans: The result of ``pack_sample_bounds``, whose spans replace the texts as samples.
-        separate: Whether the texts of a span do not attend to each other. The last token of each is
-            then an input too, as in transformers, where the routers of a mixture of experts count
-            it.
+        spans: The result of ``pack_sample_bounds``, whose spans replace the texts as samples. The
+            texts of a span do not attend to each other.
         order: The texts or spans in a random order. It replaces their own, and ``limit`` takes the
             first of them.
     """
@@ -120,10 +121,9 @@ class TextSamples(batches.Samples):
         labels: Tensor | None = None,
         limit: int | None = None,
         spans: tuple[Tensor, Tensor] | None = None,
-        separate: bool = False,
         order: Tensor | None = None,
     ) -> None:
-        self._separate = separate and spans is not None
+        self._is_packed = spans is not None
         self.tokens, self.context, self.pad, self.labels = tokens, context, pad, labels
         self.starts, self.stops = spans or (tokens.starts[:-1], tokens.starts[1:])
         self.is_shuffled = order is not None
@@ -133,9 +133,7 @@ class TextSamples(batches.Samples):
             self.selected = order[:limit]
         sizes = (self.stops - self.starts)[self.selected]
         self._sizes = sizes.clamp(max=context)
-        predicts_next = labels is None and tokens.targets is None
-        last = 1 if predicts_next and not separate else 0  # the last token is only a target
-        self._lengths = (sizes - last).clamp(min=1, max=context)
+        self._lengths = self._sizes.clamp(min=1)
 
     def __len__(self) -> int:
         return len(self.selected)
@@ -166,7 +164,7 @@ class TextSamples(batches.Samples):
             target[~self.tokens.loss_mask[(at + 1).clamp(max=len(self.tokens.ids) - 1)]] = IGNORED
         target[beyond | (at + 1 >= self.stops[rows, None])] = IGNORED
         batch = Batch(inputs, target, indices, lengths)
-        if self._separate:
+        if self._is_packed:
             texts = (torch.searchsorted(self.tokens.starts, x, right=True) for x in (at, at + 1))
             batch = mask_across_texts(batch, torch.ne(*texts))
         if self.tokens.branches is None:

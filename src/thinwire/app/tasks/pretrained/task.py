@@ -195,7 +195,6 @@ class CausalTask(Task):
             )
 
     def build_splits(self, config: Config, data: Data) -> Splits:
-        from thinwire.app.tasks.gpt.text import ChunkSamples
         from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
         from thinwire.app.tasks.pretrained.parts import TextSplit
         from thinwire.app.tasks.pretrained.samples import TextSamples, pack_sample_bounds
@@ -211,14 +210,12 @@ class CausalTask(Task):
             spans = None
             if split.spans is not None:
                 spans = split.spans[:, 0], split.spans[:, 1]
-            elif data.whole or (packs):
+            elif data.whole or packs:
                 spans = pack_sample_bounds(tokens, data.context)
-            elif packs:
-                return ChunkSamples(tokens.ids, data.context, limit, tokens.loss_mask)
             if split.order is not None:  # The file may have more samples than this run takes.
                 limit = count_needed_samples(config)
             return TextSamples(
-                tokens, data.context, data.pad, split.labels, limit, spans, True, split.order
+                tokens, data.context, data.pad, split.labels, limit, spans, split.order
             )
 
         return self.map_splits(config, data, build_samples)

@@ -225,13 +225,12 @@ def _build_texts(
     data = config.data
     tokenizer = builder.tokenizer
     asking = choose_asking(config, select_inspected(config, tokenizer, dataset.train), tokenizer)
-    whole = builder.packed
-    whole = whole and not dataset.train.are_texts
+    whole = builder.packed and not dataset.train.are_texts
     earlier = EarlierRuns.find(config)
     train, validation = split_records(builder, dataset, earlier, not builder.packed or whole)
     leaked: list[LeftOut] = []
     if dataset.validation is None and validation:
-        train = RecordList(train)  # A stored run may hold out a chat without its family.
+        train = RecordList(train)  # ``data.pinned`` may hold out a chat without its family.
         leaked = leaks.remove_held_out(train, [RecordList(validation)]) or []
 
     # The training split goes last, since it may take minutes, and an error here would waste them.
@@ -245,8 +244,7 @@ def _build_texts(
         assert isinstance(train_split, TextSplit)
         val_split = train_split  # All records are only scored, unless the tail is split off.
         if validation is None:
-            fraction = data.held_out
-            train_split, val_split = hold_out_tail(val_split, fraction, True, tokenizer.bos_id)
+            train_split, val_split = hold_out_tail(val_split, data.held_out, tokenizer.bos_id)
             shares = describe_shares(count_targets_by_file(train_split), "tokens", data.is_whole)
             training = dataclasses.replace(training, notes=shares)
 
@@ -449,7 +447,7 @@ def read_records(
     count: Callable[[Sequence[Record]], int] = len,
     screening: Tokenizer | None = None,
 ) -> Records:
-    """Return the records of a run, read by the rules that it began with. Raises ConfigError.
+    """Return the records of a run. Raises ConfigError.
 
     ``count`` is the result of ``make_sample_counter``; only the training records depend on it.
     With the tokenizer ``screening``, the records that it refuses are left out.

@@ -119,8 +119,7 @@ class Tokenizer:
         self._image_writer: ImageWriter | None = None
         #: Whether the tokenizer itself puts a BOS token before each text.
         self.adds_bos: bool = self.hf("")["input_ids"][:1] == [self.hf.bos_token_id]
-        may_repeat = self.adds_bos
-        self._double_bos = [self.hf.bos_token_id] * 2 if may_repeat else None
+        self._double_bos = [self.hf.bos_token_id] * 2 if self.adds_bos else None
         try:
             self._day = datetime.date.fromisoformat(date) if date else datetime.date.today()
         except ValueError:
@@ -144,7 +143,7 @@ class Tokenizer:
             # The run has added the arguments of most chats, which the others were written without.
             if Path(config.model.kept, BASE_DEFAULTS).exists():
                 defaults = read_model_json(config.model.kept, BASE_DEFAULTS)
-            else:  # The releases up to 3d215059 have not kept those of the base.
+            else:  # A folder without that file leaves them to the base model's template.
                 defaults = read_defaults(read_template(config.model.source))
             tokenizer.hf.chat_template = add_defaults(remove_defaults(template), defaults)
         return tokenizer
@@ -208,7 +207,7 @@ class Tokenizer:
 
     @functools.cached_property
     def thinking(self) -> Thinking | None:
-        """What the template knows of thinking; None if the run's rules do not follow that."""
+        """What the template knows of thinking; None if there is no template."""
         template = self.hf.chat_template
         if not template:
             return None
@@ -460,7 +459,7 @@ class Tokenizer:
         for record in records:
             if isinstance(record.content, str):
                 ids = next(plain)
-                if not (record.unfinished):
+                if not record.unfinished:
                     ids = self._append_eos(ids)
                 rows.append(Row(ids, [True] * len(ids)))
             elif self.writes_turns and self.uses_template(record, loss):

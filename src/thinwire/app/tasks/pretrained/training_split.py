@@ -66,7 +66,7 @@ def build_training_split(
         records = keep_usable(builder.config, builder.tokenizer, records, faults)
         check_faults(dataset.unusable, faults, count_other_rows(dataset), Tried.ALL)
     if isinstance(dataset, Mix) and dataset.pools:
-        split, targets = _build_mix(builder, dataset, whole)
+        split, targets = _build_mix(builder, dataset)
     else:
         split = builder.build_split(records)
         targets = count_targets_by_file(split)
@@ -101,9 +101,7 @@ def _build_large(
     return Training(split, notes, hash_records(records), digest=records.sha256.encode())
 
 
-def _build_mix(
-    builder: SplitBuilder, mix: Mix, whole: bool
-) -> tuple[TextSplit, collections.Counter[str]]:
+def _build_mix(builder: SplitBuilder, mix: Mix) -> tuple[TextSplit, collections.Counter[str]]:
     """Return the split of a mix, and the targets that an epoch takes from each file.
 
     Each pool is packed alone, so that a sample has the same tokens in every epoch that takes it.
@@ -114,10 +112,8 @@ def _build_mix(
     for records, pool in zip(mix.list_sections(), [None, *mix.pools], strict=True):
         if not records:
             continue
-        section = builder.pack_split(builder.build_split(records), whole)
+        section = builder.pack_split(builder.build_split(records))
         count = section.count_samples()
-        if builder.packed and section.spans is None:  # Rules up to 2 cut their stream anywhere.
-            count = len(section.tokens.ids) // builder.context
         share = 1.0
         if pool is not None and count:
             pools.append(pool.rescale(count))

@@ -235,16 +235,15 @@ def split_records(
 
 
 def hold_out_tail(
-    split: TextSplit, fraction: float, separate: bool, bos: int | None
+    split: TextSplit, fraction: float, bos: int | None
 ) -> tuple[TextSplit, TextSplit]:
     """Split off the last ``fraction`` of the tokens for validation, and return both splits.
 
-    Each split is a single text, unless ``separate`` keeps the boundaries between texts. The tail
-    begins with ``bos``, if that is given.
+    Both keep the boundaries between texts. The tail begins with ``bos``, if that is given.
     """
     ids, mask = split.tokens.ids, split.tokens.loss_mask
     cut = len(ids) - round(fraction * len(ids))
-    starts = split.tokens.starts[1:-1].tolist() if separate else []
+    starts = split.tokens.starts[1:-1].tolist()
     if bos is not None and cut < len(ids) and cut not in starts:
         ids = torch.cat([ids[:cut], ids.new_tensor([bos]), ids[cut:]])
         mask = None if mask is None else torch.cat([mask[: cut + 1], mask[cut:]])
@@ -255,7 +254,5 @@ def hold_out_tail(
         inner = [at - span.start for at in starts if span.start < at < span.stop]
         return TextSplit(Tokens(ids[span], torch.tensor([0, *inner, len(ids[span])]), counted))
 
-    head = dataclasses.replace(
-        slice_split(slice(0, cut)), places=split.places if separate else None
-    )
+    head = dataclasses.replace(slice_split(slice(0, cut)), places=split.places)
     return head, slice_split(slice(cut, len(ids)))

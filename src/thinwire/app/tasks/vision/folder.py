@@ -33,8 +33,7 @@ def decode_images(path: Path, listing: Pictures, size: int | None) -> RawImages:
     """Read the pixels of ``listing``, resized to ``size`` pixels a side if that is given.
 
     Resizing keeps the aspect ratio: the centre of the image is cropped and then scaled bilinearly.
-    With ``legacy``, transparency is ignored, as in the first release. Raises a one-line
-    ConfigError.
+    Raises a one-line ConfigError.
     """
     reader = _ImageReader(size)
     splits = listing.parts
@@ -116,8 +115,7 @@ class _ImageReader:
             with file.open() as stream, open_image(stream) as image, warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 image = self._to_8_bit(operations.exif_transpose(image))
-                image = composite_on_white(image)
-                image = image.convert("L" if gray else "RGB")
+                image = composite_on_white(image).convert("L" if gray else "RGB")
         except Exception as error:  # noqa: BLE001  Pillow raises many kinds for junk
             raise _damaged_image_error(file, error) from None
         if self._size is not None:

@@ -228,7 +228,7 @@ class CallFormat:
     def parse(self, text: str, tools: Tools) -> tuple[str, list[ToolCall]]:
         """Return the text beside some calls, and these; no calls if one of them is damaged."""
         template = {"start_anchor": NAME, "fields": self._syntax.fields}
-        with contextlib.suppress(*_MALFORMED):  # An earlier release has no such parser either.
+        with contextlib.suppress(*_MALFORMED):  # or if transformers has no such parser yet
             parser = self._tokenizer.get_response_parser(template, prefix="", tools=[*tools])
             events = parser.feed(text)
             message, last_events = parser.finalize()

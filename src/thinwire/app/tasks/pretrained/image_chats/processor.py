@@ -197,7 +197,7 @@ def _make_area_options(size: Mapping[str, int], limit: int) -> dict[str, Any]:
     """Return the options for a processor whose size has areas, despite their names."""
     least = min(size["shortest_edge"], limit)
     areas = {"shortest_edge": least, "longest_edge": limit}
-    # Files of earlier releases have the other two names, which go before the size.
+    # The files of some models have the other two names, which go before the size.
     return {"size": areas, "min_pixels": least, "max_pixels": limit}
 
 

@@ -12,7 +12,7 @@ from torch.nn import functional
 
 from thinwire.app.config.config import ModelConfig
 from thinwire.app.tasks.gpt.model import build_stage
-from thinwire.app.tasks.gpt.text import read_documents
+from thinwire.app.tasks.gpt.text import read_built_in_text
 from thinwire.utils.console.errors import ConfigError, blame
 
 _ROWS, _POSITIONS = 4, 256
@@ -44,7 +44,7 @@ def record(folder: str | None, file: Path) -> None:
 
     They come from the pretrained model in ``folder``, or else from the built-in GPT.
     """
-    text = b"".join(read_documents(None)[0].values())
+    text = b"".join(read_built_in_text().values())
     hidden, loss = _run_gpt(text) if folder is None else _run_pretrained(text, folder)
     (gradients,) = torch.autograd.grad(loss, hidden)
     save_file({"activations": hidden.detach(), "gradients": gradients.contiguous()}, file)
