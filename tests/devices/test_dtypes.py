@@ -104,10 +104,9 @@ def test_not_every_amd_card_has_bfloat16(name, capability, expected, use_card, m
         (["--model.dtype=bfloat16"], "bfloat16"),
         (["--model.dtype=float32"], "float32"),
         (["--model.dtype=int8", "--train.precision=fp32"], "float32"),
-        (["--model.dtype=int8", "--data.rules=5"], "float32"),
     ],
 )
-def test_given_settings_and_stored_runs_keep_their_dtypes(words, expected, use_card, tmp_path):
+def test_given_settings_keep_their_dtypes(words, expected, use_card, tmp_path):
     use_card("Tesla T4")
     config = read_arguments(llama_on_chats(tmp_path, "--lora.rank=2", *words))
     assert resolve_arithmetic(config, DEVICE).dtype == expected
@@ -159,7 +158,7 @@ def test_a_small_change_of_an_adapter_is_not_rounded_away(form):
     peft.inject_adapter_in_model(peft.LoraConfig(r=1, lora_alpha=1, target_modules=["0"]), layer)
     if form is not None:
         quantized.quantize(layer[0].base_layer, layer[0].base_layer.weight, form)
-    lora.cast_small_matrices(layer.to(DEVICE), rounds_once=True)
+    lora.cast_small_matrices(layer.to(DEVICE))
     x = torch.rand(512, 64).to(DEVICE, torch.bfloat16)
     with torch.no_grad():
         before = layer(x).float()

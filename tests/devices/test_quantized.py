@@ -124,7 +124,7 @@ def test_both_passes_err_as_one_product_does(form, dtype, monkeypatch):
 
 @on_cuda
 @pytest.mark.parametrize("is_first", [False, True])
-def test_rounding_once_has_the_results_of_peft_and_no_more_launches(is_first):
+def test_rounding_once_has_the_results_of_peft_and_no_more_launches(is_first, monkeypatch):
     model = nn.Sequential(nn.Linear(64, 96))
     settings = peft.LoraConfig(r=8, lora_alpha=16, target_modules=["0"], init_lora_weights=False)
     peft.inject_adapter_in_model(settings, model)
@@ -135,7 +135,8 @@ def test_rounding_once_has_the_results_of_peft_and_no_more_launches(is_first):
     expected = y, *torch.autograd.grad(y.square().sum(), leaves)
     lora.cast_small_matrices(model)
     launches = []
-    for model[0].rounds_once in (False, True):
+    for can_round_once in (lambda layer, x: False, lora._can_round_once):
+        monkeypatch.setattr(lora, "_can_round_once", can_round_once)
         with Kernels() as kernels:
             with computing_in(torch.bfloat16):
                 y = model(x)

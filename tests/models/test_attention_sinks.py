@@ -2,7 +2,6 @@
 
 import copy
 
-import pytest
 import torch
 from transformers.models.gpt_oss import modeling_gpt_oss
 
@@ -70,8 +69,7 @@ def test_eager_attention_replaces_a_kernel_with_wrong_gradients(device, monkeypa
     assert sum("its gradient of query differs" in line for line in caplog.messages) == 1
 
 
-@pytest.mark.parametrize(("rules", "is_fused"), [(6, False), (7, True)])
-def test_a_stored_run_keeps_its_attention(tmp_path, rules, is_fused):
+def test_a_run_fuses_its_attention(tmp_path):
     todays.save("gpt-oss", tmp_path / "base", num_hidden_layers=1)
-    model = build_meta_model(configured(tmp_path, f"--data.rules={rules}"))
-    assert getattr(model.model.layers[0].self_attn, "fuses_sinks", False) == is_fused
+    model = build_meta_model(configured(tmp_path))
+    assert model.model.layers[0].self_attn.fuses_sinks

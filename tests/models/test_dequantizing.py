@@ -137,19 +137,19 @@ def held_experts(stage):
     return torch.stack([layer.weight.T for layer in experts])
 
 
-@pytest.mark.long_except("8-*", "7-*")
-@pytest.mark.parametrize(("rules", "form"), [(8, "int6"), (7, "nf4"), (None, "nf4")])
-def test_published_mxfp4_keeps_its_values_and_its_size_except_in_older_runs(rules, form, tmp_path):
+@pytest.mark.long_except("True-*")
+@pytest.mark.parametrize(("is_run", "form"), [(True, "int6"), (False, "nf4")])
+def test_published_mxfp4_keeps_its_values_and_its_size(is_run, form, tmp_path):
     folder = in_mxfp4(tmp_path)
     name = "model.layers.0.mlp.experts.down_proj"
     stored = load_file(folder / "model.safetensors")
     expected = convert_moe_packed_tensors(
         stored[f"{name}_blocks"], stored[f"{name}_scales"]
     ).float()
-    if rules is None:
+    if not is_run:
         stage = tw.load(folder, 0, 2, dtype=form)
     else:
-        words = f"--model.dtype={form}", f"--data.rules={rules}", "--lora.rank=2"
+        words = f"--model.dtype={form}", "--lora.rank=2"
         model = Pretrained(
             configured(tmp_path, *words, "--lora.targets=q_proj,experts.down_proj"), 8, ()
         )
@@ -157,10 +157,6 @@ def test_published_mxfp4_keeps_its_values_and_its_size_except_in_older_runs(rule
         (stage,) = model.build_stages([0])
         codes = [x for name, x in stage.named_buffers() if "rotary" not in name]
         assert estimate == sum(x.nbytes for x in (*stage.parameters(), *codes))
-    if rules == 7:
-        for matrix in expected:
-            quantized.quantize(layer := torch.nn.Linear(1, 1), matrix.T, "nf4")
-            matrix.copy_(layer.weight.T)
     assert torch.equal(held_experts(stage), expected)
 
 

@@ -149,13 +149,12 @@ def test_experts_of_an_unknown_layout_stay_wide_and_are_named(tmp_path, caplog):
     assert "not quantized to int8: model.layers.*.mlp.input_linear.weight, " in caplog.text
 
 
-@pytest.mark.parametrize(("rules", "projections"), [(2, 0), (3, 4)])
-def test_runs_of_earlier_rules_keep_their_experts_in_float32(rules, projections, tmp_path):
+def test_a_run_quantizes_its_experts(tmp_path):
     save(tmp_path, "mixtral")
     words = [f"--model.path={tmp_path}", "--model.kind=causal-lm", "--model.dtype=nf4"]
-    words += ["--lora.rank=2", "--pipeline.stages=1", f"--data.rules={rules}"]
+    words += ["--lora.rank=2", "--pipeline.stages=1"]
     stages = Pretrained(read_arguments(words), 8, ()).build_stages([0])
-    assert len(modules_of(stages, QuantizedExperts)) == projections
+    assert len(modules_of(stages, QuantizedExperts)) == 4
 
 
 def trained(base, *options):

@@ -50,19 +50,18 @@ def test_a_source_in_bf16_stays_so_and_gives_the_float32_results(tied, tmp_path)
     torch.testing.assert_close(found, expected)
 
 
-@pytest.mark.long_except("--data.rules=*")
+@pytest.mark.long_except("--lora.rank=*")
 @pytest.mark.parametrize(
     ("option", "expected"),
     [
-        ("--data.rules=4", {"model.embed_tokens.weight", "lm_head.weight"}),
-        ("--data.rules=3", set()),
+        ("--lora.rank=2", {"model.embed_tokens.weight", "lm_head.weight"}),
         (
             "--lora.modules-to-save=lm_head",
             {"model.embed_tokens.weight"},
         ),
     ],
 )
-def test_new_runs_hold_only_the_frozen_embedding_and_head_in_bf16(option, expected, tmp_path):
+def test_runs_hold_only_the_frozen_embedding_and_head_in_bf16(option, expected, tmp_path):
     assert in_bf16(loaded(saved.save(tmp_path, tie_word_embeddings=False), option)) == expected
 
 

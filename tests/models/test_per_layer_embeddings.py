@@ -111,19 +111,12 @@ def test_later_stages_get_the_embedding_with_the_trained_rows_of_tokens(gemma4):
     torch.testing.assert_close(*results, atol=1e-5, rtol=1e-4)
 
 
-@pytest.mark.parametrize(
-    ("option", "widths", "gradients"),
-    [
-        ("--model.dtype=nf4", [128, 128, 1], [True, False, False]),
-        ("--model.dtype=bfloat16", [128, 128, 1], [True, False, False]),
-        ("--data.rules=5", [128, 540, 540], [True, True, True]),
-    ],
-)
-def test_only_a_new_run_sends_ids_and_holds_what_it_estimates(gemma4, option, widths, gradients):
-    model = model_of(gemma4, "--pipeline.stages=2", option)
+@pytest.mark.parametrize("dtype", ["nf4", "bfloat16"])
+def test_a_run_sends_ids_and_holds_what_it_estimates(gemma4, dtype):
+    model = model_of(gemma4, "--pipeline.stages=2", f"--model.dtype={dtype}")
     crossing, _ = model.meta_stage_io(1, 2, 1)
-    assert [x[0, 0].numel() for x in crossing] == widths
-    assert [x.requires_grad for x in crossing] == gradients
+    assert [x[0, 0].numel() for x in crossing] == [128, 128, 1]
+    assert [x.requires_grad for x in crossing] == [True, False, False]
     estimates = [model.estimate_weight_size([index])[0] for index in (0, 1)]
     held = [count_bytes([stage]) for stage in model.build_stages([0, 1])]
     assert estimates == pytest.approx(held, rel=0.01)

@@ -23,19 +23,12 @@ def count_bytes(stages, device_type="cpu"):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("stored", "rules", "held"),
-    [
-        (torch.bfloat16, 6, torch.bfloat16),
-        (torch.bfloat16, 5, torch.float32),
-        (torch.float32, 6, torch.float32),
-    ],
-)
-def test_a_per_layer_table_keeps_its_stored_dtype_as_estimated(stored, rules, held, tmp_path):
+@pytest.mark.parametrize("stored", [torch.bfloat16, torch.float32])
+def test_a_per_layer_table_keeps_its_stored_dtype_as_estimated(stored, tmp_path):
     todays.save("gemma4-e4b", tmp_path, dtype=stored)
-    model = model_of(tmp_path, "--pipeline.stages=1", "--model.dtype=nf4", f"--data.rules={rules}")
+    model = model_of(tmp_path, "--pipeline.stages=1", "--model.dtype=nf4")
     estimate, _ = model.estimate_weight_size([0])
     (stage,) = model.build_stages([0])
-    assert stage.named_tensors()[TABLE].dtype == held
+    assert stage.named_tensors()[TABLE].dtype == stored
     assert estimate == pytest.approx(count_bytes([stage]), rel=0.002)
     assert stage(TOKENS).dtype == torch.float32

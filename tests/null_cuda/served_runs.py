@@ -19,7 +19,7 @@ import thinwire as tw
 from tests.null_cuda import counted_runs, served_jobs
 from tests.null_cuda.build import describe_card
 from tests.ports import reserve_port
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import spelling
 from thinwire.app.config.requests import GenerateRequest
 from thinwire.app.generate import generate
 from thinwire.app.launch.local import launcher
@@ -57,9 +57,7 @@ def run_job(job, folder, dtype, cards, cuts=None):
     counted_runs.write_texts(folder)
     settings = counted_runs.make_settings(folder, dtype)
     settings |= {"pipeline.stages": len(cards), "nproc": len(cards), "pipeline.cuts": cuts}
-    # A stored run that names no rules has the oldest ones, and with them PEFT's own layers.
-    settings["data.rules"] = by_name.build(settings).data.rules
-    # Such a run needs no checkpoint, so its adapters keep their first values.
+    # This run needs no checkpoint, so its adapters keep their first values.
     (folder / "run").mkdir()
     (folder / "run" / spelling.CONFIG_FILE).write_text(spelling.format_toml(settings))
     RunInfo.create(folder / "run", STAND_IN, system="", chats=True)

@@ -82,11 +82,10 @@ def test_a_row_becomes_the_whole_conversation(form, tmp_path):
 @pytest.mark.parametrize(
     "mark", [{"loss": False}, {"loss_weight": 0.0}, {"masked": True}, {"training": "false"}]
 )
-def test_a_masked_turn_is_marked_in_new_runs_only(mark, tmp_path):
+def test_a_masked_turn_is_marked(mark, tmp_path):
     question, answer = said("a", "b")
     path = write(tmp_path / "a.jsonl", [{"messages": [question, answer | mark]}])
     assert records.load(path).train[0].content[1] == answer | {"weight": False}
-    assert records.load(path, Wanted(rules=2)).train[0].content[1] == answer | mark
 
 
 @pytest.mark.parametrize(
@@ -196,7 +195,6 @@ def test_rows_that_are_validated_on_are_not_trained_on(on_disk, tmp_path):
     found = records.load(str(folder), CHATS, folder=tmp_path / "stored" if on_disk else None)
     assert sorted(contents(found.train)) == [f"Text {n}" for n in (0, 1, 2, 3, 6)]
     assert account(found) == {("all.jsonl", 2), ("all.jsonl", 4)}
-    assert len(records.load(str(folder), Wanted(labelled=False, rules=3)).train) == 11
 
 
 def test_pages_go_before_a_smaller_table_and_settings(tmp_path):

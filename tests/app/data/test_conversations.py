@@ -181,15 +181,6 @@ def test_a_system_message_without_a_text_keeps_its_tools() -> None:
     assert conversations.read([opening, *HI])[0]["tools"] == tools
 
 
-def test_a_run_of_rules_4_keeps_its_samples() -> None:
-    question = {"role": "user", "content": [{"type": "text", "content": "Hi"}]}
-    read = conversations.read([question, {"role": "assistant", "tool_calls": [TWICE]}], 4)
-    assert read[0]["content"] == ""
-    assert read[1]["tool_calls"][0]["function"]["arguments"] == '{"a": 2}'
-    with pytest.raises(conversations.EmptyError):
-        conversations.read([{"role": "system"}, *HI], 4)
-
-
 def test_tools_and_what_is_not_to_be_learned_are_kept_with_the_messages() -> None:
     function = {"name": "add", "parameters": {"type": "object"}}
     whole = [{"type": "function", "function": function}]
@@ -246,9 +237,3 @@ def test_messages_as_texts_are_not_alternating_turns():
 def test_a_damaged_message_as_text_is_refused(whole):
     with pytest.raises(ValueError, match="message"):
         conversations.read([*whole, json.dumps(HI[1])[:-2]])
-
-
-def test_earlier_rules_keep_calls_apart_and_texts_as_turns():
-    assert len(conversations.read([*HI, SWIFT_CALL], rules=5)) == 3
-    texts = [json.dumps(message) for message in HI]
-    assert [message["content"] for message in conversations.read(texts, rules=5)] == texts

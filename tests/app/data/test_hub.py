@@ -12,7 +12,6 @@ import pytest
 from tests.hubs import serving
 from thinwire.app.cli.train import read_arguments
 from thinwire.app.data import records, tables
-from thinwire.app.data.columns import Wanted
 from thinwire.app.launch.transfer import inputs
 from thinwire.utils.console.screen import console
 from thinwire.utils.errors import DataError
@@ -170,8 +169,8 @@ def test_a_data_set_that_cannot_be_had_is_named_with_the_cause(hub, path, cause)
         tables.read(path)
 
 
-def texts(path, validation=None, rules=3):
-    found = records.load(path, Wanted(rules=rules), validation=validation)
+def texts(path, validation=None):
+    found = records.load(path, validation=validation)
     return {name: [record.content for record in part] for name, part in found.parts.items()}
 
 
@@ -212,10 +211,6 @@ def test_other_splits_and_files_are_named_and_not_fetched(hub, tmp_path):
     assert not [*tmp_path.rglob("train-more*"), *tmp_path.rglob("extra*")]
 
 
-def test_a_stored_run_reads_every_file_as_before(hub):
-    assert len(texts("shop/bare", rules=2)["train"]) == 4 + 2
-
-
 @pytest.mark.parametrize(
     ("path", "count"),
     [
@@ -240,8 +235,10 @@ def test_a_card_decides_without_the_hub_too(hub):
     assert is_unreachable(caught.value)
 
 
-def test_a_cache_without_the_card_is_read_by_names_and_says_so(hub):
-    expected = texts("shop/reviews", rules=2)  # which fetches no card
+def test_a_cache_without_the_card_is_read_by_names_and_says_so(hub, tmp_path):
+    expected = texts("shop/reviews")
+    for card in tmp_path.rglob("README.md"):
+        card.unlink()
     hub.shutdown()
     hub.server_close()
     assert texts("shop/reviews") == expected

@@ -37,15 +37,14 @@ OTHERS = [
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-@pytest.mark.parametrize(("rules", "lines"), [(6, [4, 5, 6]), (5, [1, 2, 3, 4, 5, 6])])
-def test_only_new_runs_leave_them_out(rules, lines, is_stored, tmp_path):
+def test_loading_leaves_them_out(is_stored, tmp_path):
     for name, chats in (("a.jsonl", LEAKED + OTHERS), ("b.jsonl", HELD)):
         (tmp_path / name).write_text("".join(json.dumps({"messages": x}) + "\n" for x in chats))
     loaded = records.load(
         str(tmp_path / "a.jsonl"),
-        Wanted(labelled=False, rules=rules),
+        Wanted(labelled=False),
         validation=str(tmp_path / "b.jsonl"),
         folder=tmp_path / "stored" if is_stored else None,
     )
-    assert [record.place for record in loaded.train] == [f"line {line}" for line in lines]
-    assert sum(loaded.skipped.values()) == 6 - len(lines)
+    assert [record.place for record in loaded.train] == ["line 4", "line 5", "line 6"]
+    assert sum(loaded.skipped.values()) == 3

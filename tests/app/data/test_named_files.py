@@ -71,7 +71,6 @@ def test_a_text_in_a_folder_of_chats_is_left_out_with_the_remedy():
     [
         ("all/manual.md,numbers.csv", CAUSAL, "numbers.csv"),
         ("all/manual.md,rows.jsonl", Wanted(labelled=False, preferences=True), "all/manual.md"),
-        ("all/manual.md,all/chats.jsonl", Wanted(labelled=False, rules=7), "all/manual.md"),
     ],
 )
 def test_a_file_that_the_run_cannot_use_is_counted(path, wanted, unused):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import sys
 from pathlib import Path
 from typing import Any
@@ -129,6 +130,33 @@ def test_a_table_beside_pictures_names_their_classes(
     }
     assert grays(found.parts["train"]) == [0, 1]
     assert [thing.why for thing in found.left_out].count("no label") == 1 - classes
+
+
+def list_labels(folder: Path) -> list[str]:
+    saved(folder, "1.png", "2.png")
+    found = pictures.find(str(folder))
+    assert found is not None
+    return list(found.parts["train"].labels)
+
+
+def test_stray_quotes_do_not_join_the_rows_of_a_list(tmp_path: Path) -> None:
+    (tmp_path / "metadata.csv").write_text('file_name,label\n1.png,"cat\n2.png,dog"\n')
+    assert list_labels(tmp_path) == ['"cat', 'dog"']
+
+
+def test_a_text_beside_a_list_does_not_make_its_object_a_row(tmp_path: Path) -> None:
+    rows = [{"file_name": "1.png", "label": "cat"}, {"file_name": "2.png", "label": "dog"}]
+    (tmp_path / "metadata.jsonl").write_text(json.dumps({"text": "Pets", "images": rows}))
+    assert list_labels(tmp_path) == ["cat", "dog"]
+
+
+def test_the_labels_of_a_list_are_not_decoded_as_json(tmp_path: Path) -> None:
+    import pyarrow.parquet
+
+    labels = pyarrow.array(["true", "false"], pyarrow.json_())
+    rows = pyarrow.table({"file_name": ["1.png", "2.png"], "label": labels})
+    pyarrow.parquet.write_table(rows, tmp_path / "metadata.parquet")
+    assert list_labels(tmp_path) == ["true", "false"]
 
 
 def test_pictures_in_folders_of_parts_alone_have_no_classes(tmp_path: Path) -> None:

@@ -182,11 +182,6 @@ def test_either_form_of_three_texts_can_be_forced(tmp_path):
     assert len(load(tmp_path, [PLAIN["plain"]], chats).train[0].content) == 2
 
 
-def test_a_stored_run_keeps_its_joined_texts(tmp_path):
-    (pair,) = load(tmp_path, [CHATS["question"][0]], dataclasses.replace(PAIRS, rules=7)).train
-    assert (pair.content, pair.prompt_length) == ("Sky?Blue.", 4)
-
-
 @pytest.mark.parametrize(
     "row",
     [

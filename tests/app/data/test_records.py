@@ -51,11 +51,19 @@ def write(folder: Path, kind: str) -> Path:
 @pytest.mark.parametrize("kind", ["jsonl", "csv", "tsv", "parquet", "datasets"])
 def test_all_tables_hold_the_same_records(kind: str, tmp_path: Path) -> None:
     path = write(tmp_path, kind)
-    for exact in (False, True):
-        found = load(path, text="body", label="stars", labelled=True, exact=exact)
-        assert [record.content for record in found.train] == [row["body"] for row in ROWS]
-        assert [record.label for record in found.train] == [str(row["stars"]) for row in ROWS]
-        assert found.validation is None
+    found = load(path, text="body", label="stars", labelled=True)
+    assert [record.content for record in found.train] == [row["body"] for row in ROWS]
+    assert [record.label for record in found.train] == [str(row["stars"]) for row in ROWS]
+    assert found.validation is None
+
+
+def test_no_other_column_is_taken_for_the_label_of_a_test_split(tmp_path: Path) -> None:
+    rows = [f"This is text {n},{'ab'[n % 2]}\n" for n in range(40)]
+    (tmp_path / "train.csv").write_text("".join(["text,label\n", *rows[:20]]))
+    (tmp_path / "test.csv").write_text("".join(["text,annotator\n", *rows[20:]]))
+    found = load(tmp_path, labelled=True)
+    assert found.test is None
+    assert ("the test split", "no labels") in [(one.what, one.why) for one in found.left_out]
 
 
 def test_parts_are_told_by_files_folders_splits_and_columns(tmp_path: Path) -> None:

@@ -288,9 +288,9 @@ def test_messages_of_the_json_type_are_the_same_in_a_csv_file(tmp_path, tokenize
     assert render(tokenizer, tmp_path / "chats.csv") == render(tokenizer, lines)
 
 
-def read_cells(folder, column, rules=6):
+def read_cells(folder, column):
     parquet.write_table(pyarrow.table({"a": column}), folder / "a.parquet")
-    (table,) = tables.read(str(folder / "a.parquet"), rules=rules).tables
+    (table,) = tables.read(str(folder / "a.parquet")).tables
     return [row["a"] for _, row in table.rows()]
 
 
@@ -306,7 +306,3 @@ def test_a_fraction_in_a_later_batch_shows_that_integers_were_widened(tmp_path):
 def test_a_map_is_an_object(tmp_path):
     column = pyarrow.array([[("stop", "pier")]], pyarrow.map_(pyarrow.string(), pyarrow.string()))
     assert read_cells(tmp_path, column) == [{"stop": "pier"}]
-
-
-def test_earlier_rules_keep_the_padding(tmp_path):
-    assert read_cells(tmp_path, [{"a": 1}, {"b": 2}], rules=5)[0] == {"a": 1, "b": None}

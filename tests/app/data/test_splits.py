@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from thinwire.app.data import files, records
-from thinwire.app.data.columns import Wanted
 from thinwire.app.data.images import pictures
 from thinwire.app.data.splits import find_split
 
@@ -39,8 +38,8 @@ def write(*names, count=1):
         Path(name).write_text("".join(line.format(name, i) for i in range(count)))
 
 
-def trained(path, rules=3):
-    return [record.content for record in records.load(path, Wanted(rules=rules)).train]
+def trained(path):
+    return [record.content for record in records.load(path).train]
 
 
 @pytest.mark.parametrize("ending", [".jsonl", ".txt"])
@@ -66,11 +65,6 @@ def test_a_word_inside_a_name_holds_out_only_beside_its_counterpart(kept, held, 
 def test_only_siblings_count():
     write("data/a/train.jsonl", "data/b/web_dev.jsonl", "data/web_dev/a.jsonl", "data/test/a.jsonl")
     assert len(trained("data")) == len(trained("./data")) == 3
-
-
-def test_a_stored_run_holds_out_what_it_did():
-    write("chat.jsonl", "web_dev.jsonl")
-    assert trained("chat.jsonl,web_dev.jsonl", rules=2) == ["chat.jsonl 0"]
 
 
 @pytest.mark.parametrize(

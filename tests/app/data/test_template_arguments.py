@@ -40,13 +40,6 @@ def test_the_first_message_has_the_arguments_of_its_row(tmp_path, row, value, is
     assert not any("kwargs" in one.what for one in found.account(lambda field: "lost"))
 
 
-def test_earlier_rules_leave_the_column_out(tmp_path):
-    row = {"messages": [ASKED, ANSWERED], "chat_template_kwargs": ARGUMENTS}
-    found = load(tmp_path, [row], rules=5)
-    assert found.train[0].content == [ASKED, ANSWERED]
-    assert [one.what for one in found.unused] == ["the column 'chat_template_kwargs'"]
-
-
 def test_arguments_that_are_no_object_are_refused_with_their_line(tmp_path):
     with pytest.raises(DataError, match="line 1: 'chat_template_kwargs' is not an object"):
         load(tmp_path, [{"messages": [ASKED, ANSWERED], "chat_template_kwargs": "off"}])

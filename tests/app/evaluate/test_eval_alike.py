@@ -97,15 +97,15 @@ def test_the_system_prompt_is_named_and_can_be_turned_off(folder):
     assert bare["digest"] != json.loads(shown.stdout)["digest"]
 
 
-def test_runs_of_all_rules_and_days_are_scored_on_the_same_tokens(folder):
+def test_runs_of_all_days_are_scored_on_the_same_tokens(folder):
     thought = {"reasoning_content": "one two"}
     chats = [make_chat(k, **thought) + make_chat(k + 1, **thought) for k in range(30)]
     write_rows(folder / "turns.jsonl", chats[:24])
     write_rows(folder / "new.jsonl", chats[24:])
-    for rules in 2, 6, 8:
-        options = f"--data.rules={rules}", "--data.loss=all", f"--out=rules/{rules}"
-        finetune(folder, "base", "turns.jsonl", *options, f"--data.date=201{rules}-01-01")
-    documents = score(folder, "rules", "new.jsonl")["runs"]
+    for year in 2012, 2016:
+        options = "--data.loss=all", f"--data.date={year}-01-01", f"--out=days/{year}"
+        finetune(folder, "base", "turns.jsonl", *options)
+    documents = score(folder, "days", "new.jsonl")["runs"]
     assert len({document["digest"] for document in documents}) == 1
 
 

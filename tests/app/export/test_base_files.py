@@ -52,18 +52,6 @@ def test_an_export_has_the_files_of_a_base_that_is_gone(tmp_path):
         assert (out / name).read_bytes() == (moved / name).read_bytes()
 
 
-@pytest.mark.parametrize("is_edited", [False, True])
-def test_a_stored_run_is_exported_in_the_layout_of_its_unedited_base(tmp_path, is_edited):
-    folder = older_base(tmp_path)
-    for auto_class in (transformers.AutoConfig, transformers.AutoTokenizer):
-        auto_class.from_pretrained(folder).save_pretrained(tmp_path / "run/model")
-    if is_edited:
-        (folder / "chat_template.jinja").write_text("another")
-    out = Path(Run(tmp_path, "--data.rules=2").export("hf"))
-    assert ("rope_theta" in read(out / "config.json")) != is_edited
-    assert transformers.AutoTokenizer.from_pretrained(out).chat_template == saved.TEMPLATE
-
-
 def test_another_chat_template_is_where_the_base_has_its_own(tmp_path):
     older_base(tmp_path)
     template = "{% for m in messages %}{{ m.role }}: {{ m.content }} <unk>{% endfor %}"

@@ -179,7 +179,7 @@ def sentencepiece(
     )
     tokenizer.add_tokens(["<tool>"])
     tokenizer.chat_template = template
-    chats = ChatTemplate(tokenizer, False, False) if template else None
+    chats = ChatTemplate(tokenizer, False) if template else None
     return Vocabulary(tokenizer, 11, stops, chats, is_adapter)
 
 

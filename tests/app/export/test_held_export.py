@@ -49,7 +49,6 @@ def test_only_the_held_base_gives_the_logits_of_an_nf4_run(tmp_path):
         ("llama", {}, "--lora.modules-to-save=lm_head,down_proj"),
         ("gpt2", {}, "--lora.targets=c_attn"),  # Its matrices are transposed.
         ("qwen3_moe", EXPERTS, "--lora.targets=q_proj,experts.down_proj"),
-        ("qwen3_moe", EXPERTS, "--data.rules=1"),
     ],
 )
 def test_other_runs_have_their_logits_too(dtype, family, changes, option, tmp_path):
@@ -58,12 +57,9 @@ def test_other_runs_have_their_logits_too(dtype, family, changes, option, tmp_pa
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rules", [7, 8])
-def test_a_gguf_file_has_the_experts_of_gpt_oss_as_held_and_its_announced_size(rules, tmp_path):
+def test_a_gguf_file_has_the_experts_of_gpt_oss_as_held_and_its_announced_size(tmp_path):
     save_mxfp4_base(tmp_path)
-    run = Run(
-        tmp_path, *LORA, "--lora.targets=q_proj", "--model.dtype=nf4", f"--data.rules={rules}"
-    )
+    run = Run(tmp_path, *LORA, "--lora.targets=q_proj", "--model.dtype=nf4")
     assert distance(run, True) < 1e-3
     merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf-f32")
     tensors = {x.name: x for x in gguf.GGUFReader(run.export("gguf", "q8_0", True)).tensors}

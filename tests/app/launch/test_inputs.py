@@ -115,7 +115,6 @@ CASES = {
         {"d/a.txt": "one " * 99, "d/b/c.txt": "two " * 99},
         {"d/x": JUNK},
     ),
-    "an older run": ({"data.path": "d", "data.rules": 2}, {"d/a.txt": "one " * 99}, {"d/x": JUNK}),
     "an archive": (CHATS, {"d/a.zip": zipped("a")}, {"d/x.pdf": b"%PDF"}),
     "a pattern": (CHATS | {"data.path": "d/*"}, A, {"d/0.pdf": b"%PDF", "d/x/y": JUNK}),
     "a list": (CHATS | {"data.path": "e/*,d/a.jsonl,d/k"}, A | {"d/k": "text"}, {"e/x": JUNK}),

@@ -49,7 +49,6 @@ def loaded(words):
         # The chats take 2 × 32 × 123 × 128 bytes and their scales. The context is 5 times as long.
         ("--ref.disk=1mb", True),
         ("--ref.disk=100kb", False),
-        ("--ref.disk=1mb --data.rules=7", False),
         ("--ref.disk=0 --ref.budget=25kb", False),
         ("--ref.disk=0 --ref.budget=300kb", True),
     ],
@@ -87,7 +86,6 @@ def deep(tmp_path_factory):
         ("--nproc=4 --parallel.data=2 --lora.rank=2", (3.2, 1.9)),
         # Of the three edges of a V in two processes, the middle one crosses no link.
         ("--nproc=2 --pipeline.schedule=V1F1B --lora.rank=2", (3.7, 2.4)),
-        ("--nproc=6 --data.rules=5", (None, None)),
     ],
 )
 def test_twice_the_links_take_half_a_bit_more(more, bits, deep):

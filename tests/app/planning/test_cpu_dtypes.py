@@ -94,7 +94,7 @@ def test_a_small_change_of_an_adapter_is_not_rounded_away(form):
     peft.inject_adapter_in_model(peft.LoraConfig(r=1, lora_alpha=1, target_modules=["0"]), layer)
     if form is not None:
         quantized.quantize(layer[0].base_layer, layer[0].base_layer.weight, form)
-    lora.cast_small_matrices(layer, rounds_once=True)
+    lora.cast_small_matrices(layer)
     x = torch.rand(512, 64).bfloat16()
     before = layer(x).detach().float()
     up = layer[0].lora_B.default.weight
@@ -121,18 +121,16 @@ def test_a_validation_has_the_loss_of_unrounded_logits():
 
 
 @pytest.mark.skipif(not HAS_KERNEL, reason="needs AVX-512 without AMX")
-@pytest.mark.long_except("10")
-@pytest.mark.parametrize("rules", [9, 10])
-def test_a_step_with_the_kernel_has_the_loss_of_transformers(rules, tmp_path, monkeypatch):
+def test_a_step_with_the_kernel_has_the_loss_of_transformers(tmp_path, monkeypatch):
     calls = []
     attend = attention.attend
     monkeypatch.setattr(attention, "attend", lambda *x: calls.append(x[3]) or attend(*x))
     chats = write_chats(tmp_path / "chats.jsonl", [30, 30, 30, 70])
     sizes = {"hidden_size": 64, "head_dim": 16, "num_hidden_layers": 2, "initializer_range": 0.2}
     words = [*options(tmp_path, **sizes), *one_process.RAW, "--lora.rank=2", "--steps=1"]
-    words += ["--train.batch=4", "--model.dtype=bfloat16", f"--data.rules={rules}"]
+    words += ["--train.batch=4", "--model.dtype=bfloat16"]
     one_process.train(tmp_path / "run", words)
-    assert any(mask is not None for mask in calls) == (rules == 10)
+    assert any(mask is not None for mask in calls)
 
     tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "model")
     model = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model")

@@ -18,6 +18,7 @@ from thinwire.app.planning.estimate import memory
 from thinwire.app.planning.estimate.work import estimate_work, example_inputs, make_per_block_config
 from thinwire.app.tasks.base import ActivationBytes, MicrobatchSpec
 from thinwire.app.tasks.microbatches import Microbatching
+from thinwire.app.tasks.pretrained import meta_model
 from thinwire.app.tasks.pretrained.estimates.footprint import ActivationEstimator
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.app.tasks.registry import task_of
@@ -186,10 +187,13 @@ def test_the_count_follows_tensors_whose_sizes_depend_on_values() -> None:
 
 
 @pytest.mark.long
-def test_quantized_experts_of_published_size_hide_no_scores_of_eager_attention(tmp_path) -> None:
+def test_quantized_experts_of_published_size_hide_no_scores_of_eager_attention(
+    tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(meta_model, "fuse_attention_with_sinks", lambda model: None)
     todays.tokenizer_of("gpt-oss").save_pretrained(tmp_path)
     todays.published_config("gpt-oss", num_hidden_layers=2).save_pretrained(tmp_path)
-    words = ["--model.dtype=nf4", "--lora.rank=2", "--data.pack=false", "--data.rules=6"]
+    words = ["--model.dtype=nf4", "--lora.rank=2", "--data.pack=false"]
     model = Pretrained(settings(tmp_path, *words), 4000, ())
     scores = 64 * 4000**2 * 4  # of all heads, in float32
     assert model.estimate_activations(0, MicrobatchSpec(1, 4000)).held > scores

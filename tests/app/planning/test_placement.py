@@ -13,8 +13,8 @@ from thinwire.app.tasks.gpt import text as data
 TEXT = data.Text(bytes(16 * 16 * 4), bytes(1024), "0" * 64, "a text")
 #: A step's activations are few beside the matrix that both ends share.
 TIED = ("--model.tied", "--model.context=16", "--train.batch=8", "--model.dim=512", "--quick")
-#: These rules sum its whole gradient.
-SHORT = (*TIED, "--data.rules=5")
+#: A named exchange sums its whole gradient.
+SHORT = (*TIED, "--plan.tied=ef(int4)")
 
 
 def scheduled(*words: str) -> tuple[str, int, str | None]:
@@ -27,7 +27,6 @@ def scheduled(*words: str) -> tuple[str, int, str | None]:
 
 def test_the_used_rows_of_an_embedding_are_no_reason_for_a_v() -> None:
     assert scheduled(*TIED) == ("Ahead1F1B", 2, None)
-    assert scheduled(*TIED, "--plan.tied=ef(int4)")[0] == "V1F1B"
 
 
 def test_both_ends_of_a_tied_model_are_in_one_process_where_less_is_sent() -> None:

@@ -9,7 +9,6 @@ import pytest
 
 from thinwire.app.cli.train import parse_train_args
 from thinwire.app.config import by_name, spelling
-from thinwire.app.config import config as configuration
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.runs import inference_settings
 from thinwire.utils.console.words import typed
@@ -30,20 +29,6 @@ def test_epochs_that_are_given_replace_the_steps_of_the_run(tmp_path: Path) -> N
     longer = resumed(tmp_path, by_steps, "--train.epochs=5", "--train.steps=12").train
     assert longer.steps == 12
     assert resumed(tmp_path, {"train.epochs": 2}, "--steps=12").train.steps == 12
-
-
-def test_a_run_goes_on_by_the_rules_that_it_began_with(tmp_path: Path) -> None:
-    assert resumed(tmp_path, {}).data.rules == configuration.RULES
-    stored = tmp_path / "config.toml"
-    before = stored.read_text()
-    stored.write_text(before.replace(f"rules = {configuration.RULES}\n", ""))
-    assert stored.read_text() != before
-    assert parse_train_args(["--resume", str(tmp_path)])[0].data.rules == 1
-    assert inference_settings.load_to_evaluate(tmp_path, {}).data.rules == 1
-    assert (
-        inference_settings.load_to_evaluate(tmp_path, {"data.path": "other"}).data.rules
-        == configuration.RULES
-    )
 
 
 def test_epochs_that_are_given_replace_the_steps_of_a_file(tmp_path: Path) -> None:

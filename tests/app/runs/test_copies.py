@@ -117,10 +117,9 @@ def test_only_a_run_at_its_recorded_path_has_not_moved(copy):
     assert StoredRun(Path("run")).has_moved
 
 
-def test_a_run_of_the_first_release_keeps_its_rules_when_it_takes_its_own_places(copy):
+def test_a_run_that_has_recorded_no_path_takes_its_own_places(copy):
     RunInfo.update(copy, path="")
     assert "copy may be a copy, so it keeps its checkpoints in copy" in separate_copy(copy, {})
-    assert StoredRun(copy).read_config().data.rules == 1
 
 
 def test_a_copy_neither_uploads_nor_exports_through_a_link(copy):

@@ -1,32 +1,15 @@
-"""The bytes that the built-in GPT reads from a folder or from a table on disk."""
+"""The bytes that the built-in GPT reads from a table on disk."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
 
-import pytest
 import torch
 
-from thinwire.app.config.config import ConfigError, DataConfig
+from thinwire.app.config.config import DataConfig
 from thinwire.app.data import formats, large
 from thinwire.app.tasks.gpt import text
-
-
-def test_a_folder_gives_its_texts_and_counts_its_other_files(tmp_path: Path) -> None:
-    files = {"a/one": b"text", ".git/two": b"text", "b": b"", "c": b"a\0", "d": b"\xff", "e": b""}
-    for name, content in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_bytes(content)
-    found, skipped = text.read_documents(str(tmp_path))
-    assert found == {"a/one": b"text"}
-    assert skipped == {"hidden": 1, "empty": 2, "binary, not text": 1, "not UTF-8 text": 1}
-
-
-def test_a_folder_without_text_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "a").write_bytes(b"\0")
-    with pytest.raises(ConfigError, match=r"no UTF-8 text .*\(1 binary"):
-        text.read_documents(str(tmp_path))
 
 
 def test_samples_of_a_table_on_disk_are_its_bytes_in_order(tmp_path: Path, monkeypatch) -> None:

@@ -30,9 +30,9 @@ def test_widths_are_rounded_up_to_multiples_of_16():
 
 def test_each_token_predicts_the_next_one_of_its_own_text():
     batch = TextSamples(tokens_from_lists(TEXTS), 4, PAD).get_batch(ALL)
-    assert batch.inputs.tolist() == [[10, 11, PAD, PAD], [20, 21, 22, 23], [30, PAD, PAD, PAD]]
+    assert batch.inputs.tolist() == [[10, 11, 12, PAD], [20, 21, 22, 23], [30, 31, PAD, PAD]]
     assert batch.target.tolist() == [[11, 12, NO, NO], [21, 22, 23, 24], [31, NO, NO, NO]]
-    assert batch.lengths.tolist() == [2, 4, 1]
+    assert batch.lengths.tolist() == [3, 4, 2]
 
 
 def test_the_last_token_of_a_prompt_predicts_the_first_one_of_its_answer():
@@ -76,9 +76,9 @@ def test_a_piece_in_which_only_the_first_token_counts_is_left_out():
     assert spans(tokens_from_lists([TEXTS[1]], [counts]), 2) == [[20, 21, 22], [24, 25, 26]]
 
 
-def test_packed_texts_that_are_kept_apart_do_not_predict_each_other():
+def test_packed_texts_do_not_predict_each_other():
     tokens = tokens_from_lists([[10, 11, 12], [20, 21], [30, 31, 32, 33]])
-    samples = TextSamples(tokens, 6, PAD, spans=pack_sample_bounds(tokens, 6), separate=True)
+    samples = TextSamples(tokens, 6, PAD, spans=pack_sample_bounds(tokens, 6))
     batch = samples.get_batch(torch.arange(2))
     assert batch.inputs.tolist() == [[10, 11, 12, 20, 21, PAD], [30, 31, 32, 33, PAD, PAD]]
     assert batch.target.tolist() == [[11, 12, NO, 21, NO, NO], [31, 32, 33, NO, NO, NO]]
@@ -90,7 +90,7 @@ def test_rows_that_fill_a_batch_have_no_targets_and_the_id_of_no_sample():
     batch = samples.pad_batch(samples.get_batch(torch.tensor([2])), rows=3)
     assert batch.target.tolist() == [[31] + [NO] * 19, [NO] * 20, [NO] * 20]
     assert batch.sample_ids.tolist() == [2, 3, 4]
-    assert batch.lengths.tolist() == [1, 1, 1]
+    assert batch.lengths.tolist() == [2, 1, 1]
 
 
 def test_a_batch_of_pairs_has_whole_sources_and_the_targets_of_the_decoder():

@@ -109,8 +109,8 @@ def test_one_of_a_kind_is_not_told_as_several() -> None:
     assert "training: 1 step of 16 samples" in shown
 
 
-def test_throughput_counts_tokens_without_a_loss_but_no_padding() -> None:
-    samples = ChunkSamples(torch.ones(11), 8, loss_mask=torch.arange(11) > 7)
+def test_throughput_counts_no_padding() -> None:
+    samples = ChunkSamples(torch.ones(11), 8)
     both = torch.arange(2)
-    assert (samples.count_targets(both), samples.count_tokens(both)) == (3, 10)
+    assert (samples.count_targets(both), samples.count_tokens(both)) == (10, 10)
     assert batches.Samples.count_tokens(samples, both) == 10

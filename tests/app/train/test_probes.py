@@ -152,7 +152,7 @@ def test_eval_takes_the_bits_with_which_the_run_has_ended(words, tmp_path):
         "--forward=predicted(entropy:3.2,by=token,weighted)",
         "--forward=int2:round=stochastic --model.dtype=int8 --train.measure-every=10",
         "--plan.max-kl=none --lora.dropout=0.2",
-        "--plan.max-kl=none --pipeline.microbatches=2 --data.rules=4",
+        "--plan.max-kl=none --pipeline.microbatches=2",
         "--forward=delta(int2) --train.frozen=1",
     ],
 )

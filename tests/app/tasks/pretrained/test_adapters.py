@@ -133,13 +133,10 @@ def test_a_classifiers_adapter_is_read_without_arguments(tmp_path, name, setting
         assert model.config.id2label == dict(enumerate(CLASSES))
 
 
-@pytest.mark.long_except("3-query")
-@pytest.mark.parametrize(("rules", "targets"), [(3, "query"), (2, "query"), (2, "all-linear")])
-def test_a_new_pooler_goes_with_the_adapter_and_is_trained_from_rules_3(tmp_path, rules, targets):
+def test_a_new_pooler_goes_with_the_adapter_and_is_trained(tmp_path):
     base(tmp_path, "BertForMaskedLM")
-    words = ("--model.kind=classifier", f"--data.rules={rules}", f"--lora.targets={targets}")
-    run = Run(tmp_path, *words, classes=CLASSES)
-    assert any("pooler.dense.modules_to_save" in name for name in run.weights) == (rules == 3)
+    run = Run(tmp_path, "--model.kind=classifier", "--lora.targets=query", classes=CLASSES)
+    assert any("pooler.dense.modules_to_save" in name for name in run.weights)
     model = transformers.BertForSequenceClassification.from_pretrained(
         tmp_path / "base", num_labels=3
     )
@@ -177,11 +174,6 @@ def test_targets_are_a_regular_expression_or_a_union(tmp_path, targets, same):
     run = Run(tmp_path, f"--lora.targets={targets}")
     assert {f"base_model.model.{name}" for name in run.weights} == trained(expected)
     run.check_both_forms()
-
-
-def test_a_stored_run_ignores_all_linear_in_a_list_as_it_did(tmp_path):
-    config = configured(tmp_path, "--lora.targets=all-linear,lm_head", "--data.rules=2")
-    assert all("lm_head" in name for name in trained(add_adapters(base(tmp_path), config)))
 
 
 @pytest.mark.long_except("True-embed_tokens,lm_head")

@@ -101,8 +101,7 @@ def test_the_templates_of_trl_count_the_tokens_that_trl_counts(tmp_path: Path) -
     source, equal, other = saved(tmp_path), {name: set[str]() for name in CHATS}, set()
     for file in (file for file in files if not file.stem.endswith("_training")):
         ours = Tokenizer(source, str(file), turns="whole")
-        if ours.thinking is not None and ours.thinking.is_known:
-            ours = Tokenizer(source, str(file), rules=5)  # which, like TRL, chooses no mode
+        ours.thinking = None  # TRL chooses no mode.
         try:
             template = trl.get_training_chat_template(ours.hf, require_prefix_preservation=False)
         except ValueError:  # TRL can't mask it
@@ -179,11 +178,6 @@ def test_more_turns_need_no_more_renderings(tmp_path: Path, monkeypatch: Any) ->
 def test_a_text_with_bos_gets_no_second_one(tmp_path: Path) -> None:
     ours = Tokenizer(saved(tmp_path))
     assert learned(ours, "<s>a") == learned(ours, "a") == "<s>a</s>"
-
-
-def test_earlier_rules_keep_their_tokens(tmp_path: Path) -> None:
-    ours = Tokenizer(saved(tmp_path), rules=2)
-    assert (learned(ours, "<s>a"), learned(ours, said("Q", "yes"))) == ("<s><s>a</s>", "es<end>")
 
 
 @pytest.mark.parametrize(

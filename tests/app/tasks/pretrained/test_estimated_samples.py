@@ -80,7 +80,7 @@ def test_texts_that_are_not_joined_are_the_samples_that_they_are_in_memory(
         words.append("--model.kind=classifier")
     else:
         model = saved.save(tmp_path / "model")
-        words += ["--data.pack=false", "--data.rules=7"]  # which cut texts, and do not split them
+        words.append("--data.pack=false")
     small = given(model, path, *words)[1]
     monkeypatch.setattr(large, "LARGE", 0)
     stored = given(model, path, *words)[1]

@@ -45,11 +45,9 @@ def learned(causal: str, data: str, *words: str) -> list[int]:
     ("words", "kept"),
     [
         ((), lambda ids: ids),
-        (("--data.rules=7",), lambda ids: ids[:CONTEXT]),
         (("--data.long-texts=truncate",), lambda ids: ids[:CONTEXT]),  # as TRL's max_length
         (("--data.long-texts=split",), lambda ids: ids),
         (("--data.long-texts=drop",), lambda ids: ids * (len(ids) <= CONTEXT)),
-        (("--data.rules=2",), lambda ids: ids[: CONTEXT + 1]),
     ],
 )
 def test_each_token_that_is_kept_is_learned_once(causal, texts, words, kept) -> None:

@@ -162,7 +162,7 @@ def test_replicas_get_tokens_in_proportion_to_their_shares(shares, part):
     )
     for seed in range(10):
         lengths = torch.tensor(drawn(seed))
-        samples = TextSamples(tokens_from_lists([[5] * n for n in lengths]), 1024, 0, separate=True)
+        samples = TextSamples(tokens_from_lists([[5] * n for n in lengths]), 1024, 0)
         first, second = divide_among_replicas(config, samples, torch.arange(16))
         assert sorted([*first.tolist(), *second.tolist()]) == [*range(16)]
         assert lengths[first].sum() / lengths.sum() == pytest.approx(part, abs=0.02)
@@ -185,7 +185,6 @@ def test_an_epoch_has_every_sample_in_as_many_steps_as_trainer_takes(count, shar
         (TEXTS | {"pipeline.microbatch_tokens": 100, "train.accumulate": 4}, 100),
         (TEXTS | {"pipeline.microbatches": 8}, None),
         (TEXTS | {"plan.forward": "off", "plan.backward": "off"}, None),
-        (TEXTS | {"data.rules": 4}, None),
         ({}, None),
     ],
 )
@@ -254,7 +253,9 @@ def test_other_models_lose_their_padding_and_learn_the_same(kind, tmp_path):
     ]
     words += [*IN_MEMORY, *one_process.RAW, "--train.batch=8", "--steps=2", "--link.rate=none"]
     found = []
-    for number, options in enumerate([[], ["--pipeline.microbatches=8"], ["--data.rules=4"]]):
+    for number, options in enumerate(
+        [[], ["--pipeline.microbatches=8"], ["--plan.forward=off", "--plan.backward=off"]]
+    ):
         with positions_counted(ending) as positions:
             outcome = one_process.train(tmp_path / str(number), [*words, *options])
         assert outcome.how == "complete"

@@ -161,12 +161,11 @@ def test_a_first_stage_without_adapters_may_recompute(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("rules", "shares"), [(5, False), (6, True)])
-def test_a_stored_run_of_a_recurrent_model_goes_on_without_sharing(rules, shares, tmp_path):
+def test_a_recurrent_model_shares_prefixes(tmp_path):
     write_chats(tmp_path / "chats.jsonl", [20] * 6)
-    words = [*todays_options(tmp_path, "qwen3.5"), f"--data.rules={rules}"]
+    words = todays_options(tmp_path, "qwen3.5")
     assert one_process.train(tmp_path / "run", words).how == "complete"
-    assert bool(one_process.summary_of(tmp_path / "run")["prefix_saving"]) == shares
+    assert one_process.summary_of(tmp_path / "run")["prefix_saving"] > 0
 
 
 @pytest.mark.long
@@ -177,7 +176,6 @@ def test_a_stored_run_of_a_recurrent_model_goes_on_without_sharing(rules, shares
         ("LlamaForCausalLM", 60, "--pipeline.share-prefix=false"),
         ("LlamaForCausalLM", 60, "--model.dropout=0.1"),
         ("LlamaForCausalLM", 60, "--data.loss=all"),
-        ("Qwen3MoeForCausalLM", 60, "--data.rules=5"),
     ],
 )
 def test_nothing_is_shared_if_it_saves_little_or_changes_the_result(name, prompt, option, tmp_path):
@@ -281,10 +279,9 @@ def test_the_rows_of_a_step_give_back_its_samples_within_the_estimated_memory(se
     assert found == dict(enumerate(texts))
 
 
-@pytest.mark.parametrize(("more", "shares"), [([], True), (["--data.rules=6"], False)])
-def test_a_mixture_that_returns_router_logits_shares_prefixes_in_new_runs(more, shares, tmp_path):
+def test_a_mixture_that_returns_router_logits_shares_prefixes(tmp_path):
     write_chats(tmp_path / "chats.jsonl", [30] * 16)
     words = options(tmp_path, "Qwen3MoeForCausalLM", output_router_logits=True)
-    config = resolve(parse_train_args([*words, *more])[0])
+    config = resolve(parse_train_args(words)[0])
     task = task_of(config)
-    assert task.build_model(config, task.load_data(config)).shares_prefixes == shares
+    assert task.build_model(config, task.load_data(config)).shares_prefixes

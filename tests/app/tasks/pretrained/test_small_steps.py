@@ -10,12 +10,10 @@ from thinwire.app.tasks.microbatches import Microbatching
 PREFIX = (1,) * 25
 
 
-def divide(lengths, prefix=(), rules=None, **settings):
+def divide(lengths, prefix=(), **settings):
     """Return the number of samples in each micro-batch, as a run with these settings has them."""
     values = {"model.kind": "causal-lm", "model.path": "model", "train.batch": len(lengths)}
     values |= {"nproc": 2, "pipeline.stages": 2, **settings}
-    if rules:
-        values["data.rules"] = rules
     microbatching = Microbatching.from_config(by_name.build(values))._replace(packs=True)
     groups = microbatching.group_rows([(n,) for n in lengths], [prefix] * len(lengths))
     assert sorted(row for rows in groups for row in rows) == [*range(len(lengths))]
@@ -40,19 +38,14 @@ def test_one_stage_splits_nothing():
     assert divide([55] * 4, PREFIX, nproc=1, **{"pipeline.stages": 1}) == [4]
 
 
-def test_a_stored_run_keeps_its_division():
-    assert divide([55] * 4, PREFIX, rules=8) == [4]
-
-
 @pytest.mark.parametrize("stages", [2, 3, 8])
-def test_splitting_only_divides_micro_batches_and_is_the_same_in_one_process(stages):
+def test_splitting_takes_each_sample_once_and_is_the_same_in_one_process(stages):
     for seed in range(30):
         draw = random.Random(seed)
         sizes = [(draw.randrange(26, 90),) for _ in range(draw.randrange(1, 20))]
         prefixes = [draw.choice([PREFIX, ()]) for _ in sizes]
-        plain = Microbatching(len(sizes), len(sizes), 1, 512, stages, stages, packs=True)
-        groups = plain._replace(splits=True).group_rows(sizes, prefixes)
-        wholes = [*map(set, plain.group_rows(sizes, prefixes))]
+        microbatching = Microbatching(len(sizes), len(sizes), 1, 512, stages, stages, packs=True)
+        groups = microbatching.group_rows(sizes, prefixes)
         assert sorted(row for rows in groups for row in rows) == [*range(len(sizes))]
-        assert all(any(whole >= {*rows} for whole in wholes) for rows in groups)
-        assert plain._replace(splits=True, ranks=1).group_rows(sizes, prefixes) == groups
+        assert all(len({prefixes[row] for row in rows}) == 1 for rows in groups)
+        assert microbatching._replace(ranks=1).group_rows(sizes, prefixes) == groups

@@ -16,7 +16,6 @@ from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data.records import Record
 from thinwire.app.planning.resolve.consistency import complete_config
-from thinwire.app.runs import stored_settings
 from thinwire.app.tasks.base import IGNORED
 from thinwire.app.tasks.batches import Samples
 from thinwire.app.tasks.pretrained.meta_model import read_max_positions
@@ -131,15 +130,6 @@ def test_packing_loses_nothing_and_cuts_only_what_is_too_long(context: int) -> N
             assert last - first < 2 or any(
                 a <= first and last <= b for a, b in zip(starts, stops, strict=True)
             )
-
-
-def test_a_run_of_earlier_versions_goes_on_as_it_began(causal: str, tmp_path: Path) -> None:
-    data = saved.chats(tmp_path / "chats.jsonl")
-    config, found = given(causal, data, "--model.context=16", "--data.rules=1")
-    batch = training(config, found).get_batch(torch.arange(3))
-    assert torch.equal(batch.inputs.flatten()[1:32], batch.target.flatten()[:31])
-    assert stored_settings.complete_old_settings({})["data.rules"] == 1
-    assert stored_settings.complete_old_settings({"data.rules": 2})["data.rules"] == 2
 
 
 def test_questions_and_answers_need_no_chat_template(tmp_path: Path) -> None:

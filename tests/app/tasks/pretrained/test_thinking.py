@@ -129,12 +129,6 @@ def test_a_prompt_keeps_the_tokens_that_it_has_without_an_answer(source: str, lo
     assert trained == prompt + ours.hf.encode("A1<|im_end|>\n", add_special_tokens=False)
 
 
-def test_earlier_rules_keep_the_default_of_the_template(source: str) -> None:
-    ours = Tokenizer(source, QWEN, rules=5)
-    for chat in KINDS.values():
-        assert tokens(ours, chat)[0] == ours.hf.apply_chat_template(chat, return_dict=False)
-
-
 @pytest.mark.parametrize("name", ["qwen3_8", "gptoss", "gemma4", "deepseek_r1_distill"])
 def test_a_thought_in_the_content_is_learned_like_one_in_its_field(source: str, name: str) -> None:
     ours = Tokenizer(source, str(TEMPLATES / f"{name}.jinja"))

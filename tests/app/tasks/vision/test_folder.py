@@ -268,16 +268,6 @@ def test_what_was_read_before_gives_the_same_run(tmp_path: Path) -> None:
     )
 
 
-def test_a_run_of_the_first_release_goes_on_with_the_pictures_that_it_had(tmp_path: Path) -> None:
-    for name in ("Train/a", "Train/b", "Test/a"):
-        picture(tmp_path / name / "x.png")
-    picture(tmp_path / "Train" / "a" / "y.gif")
-    (tmp_path / "Train" / "a" / "z.png").write_bytes(_clear())
-    found = files.read_images(str(tmp_path), None, legacy=True)
-    assert (found.classes, found.test, found.train.labels.tolist()) == (2, None, [0, 1, 1, 1])
-    assert found.train.pixels[2].eq(0).all()
-
-
 def _clear() -> bytes:
     """A picture that nothing is drawn on."""
     Image.new("RGBA", (4, 3)).save(file := io.BytesIO(), "PNG")

@@ -91,11 +91,9 @@ def test_a_run_resumes_to_the_bit_with_other_stages_and_with_the_whole_gradient(
     assert_equal_runs(whole, cut)
 
 
-@pytest.mark.parametrize("word", ["--data.rules=5", "--plan.tied=ef(int4)"])
-def test_stored_runs_and_named_exchanges_sum_the_whole_gradient(
-    word: str, pool: Pool, tmp_path: Path
-) -> None:
-    train(pool, tmp_path / "run", llama(tmp_path, word, "--pipeline.stages=2"), 2)
+def test_a_named_exchange_sums_the_whole_gradient(pool: Pool, tmp_path: Path) -> None:
+    words = llama(tmp_path, "--plan.tied=ef(int4)", "--pipeline.stages=2")
+    train(pool, tmp_path / "run", words, 2)
     assert "tied rows" not in sent_bytes(tmp_path / "run")
     assert ranks_with(tmp_path / "run", EMBEDDING) == [0, 1]
 

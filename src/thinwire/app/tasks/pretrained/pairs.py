@@ -93,9 +93,7 @@ class PairSamples(batches.Samples):
     def __init__(self, split: PairSplit, data: Pairs, limit: int | None) -> None:
         labels = torch.zeros(len(split.inputs), dtype=torch.int64)  # so that no token is a target
         self.inputs = TextSamples(split.inputs, data.widths[0], data.pad, labels, limit)
-        self._outputs = TextSamples(
-            split.outputs, data.widths[1], data.pad, limit=limit, reads_last=False
-        )
+        self._outputs = TextSamples(split.outputs, data.widths[1], data.pad, None, limit)
 
     def __len__(self) -> int:
         return len(self.inputs)
