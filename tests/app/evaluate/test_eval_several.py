@@ -108,7 +108,7 @@ def test_a_note_tells_that_a_continued_run_is_gone_or_replaced(folder, chats, tm
     assert list_noted() == ["b", "c"]
     assert "not recognized" not in evaluate(tmp_path / "a", str(chats))[1]
     shutil.rmtree(tmp_path / "a")
-    RunInfo.update(tmp_path / "b", continues="")  # as in the runs of earlier releases
+    RunInfo.update(tmp_path / "b", continues="")  # as after an adapter that names no run
     assert "a/adapter, which is gone" in evaluate(tmp_path / "b", str(chats))[1]
 
 

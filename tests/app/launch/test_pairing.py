@@ -128,6 +128,14 @@ def test_a_paired_machine_that_the_command_does_not_wait_for_gets_no_key():
     assert [bool(ask(Key(), secret, names=x).key) for x in (None, "none", "attic")] == [0, 0, 1]
 
 
+def test_equal_names_in_stored_pairs_are_numbered():
+    for age in 2, 1:
+        store(f"office-of-{age}", UNASKED, age)
+    for stored in pairs.list_pairs():
+        pairs.save_pair(dataclasses.replace(stored, name="office", stays=True))
+    assert [one.name for one in pairs.list_served()] == ["office-2", "office"]
+
+
 def test_pairing_again_replaces_the_secret_and_equal_names_are_numbered():
     old, _ = pair()
     pair()
@@ -284,7 +292,6 @@ def test_a_machine_that_claims_an_id_inherits_a_no_but_neither_a_yes_nor_a_run(e
     ("changes", "expected"),
     [
         ({"version": "0.1.0+9"}, "0.1.0+9 on attic; attic has the older one; install the same"),
-        ({"version": ""}, "on attic is of an older version"),
         ({"busy": "serve one, for \x1b[2J"}, "attic is busy with serve one, for \\x1b[2J"),
     ],
 )
@@ -292,6 +299,12 @@ def test_a_command_says_why_a_machine_that_asks_does_not_join(changes, expected,
     secret, _ = pair()
     ask(Key(), secret, dataclasses.replace(ATTIC, **changes))
     assert expected in capsys.readouterr().err
+
+
+def test_a_machine_that_names_no_version_gets_no_job_and_the_command_says_why(capsys):
+    secret, _ = pair()
+    assert not ask(Key(), secret, dataclasses.replace(ATTIC, version="")).key
+    assert "on attic names no version; update thinwire there" in capsys.readouterr().err
 
 
 def test_a_command_explains_an_absence_and_then_meets_at_the_new_address(monkeypatch, capsys):

@@ -133,13 +133,6 @@ def test_a_link_that_was_only_pinged_is_as_fast_as_others_of_its_kind():
     assert estimated[1, 4][:3] == (FAR, 1e6, 2e6)
 
 
-def test_a_doctor_s_report_without_pings_leaves_no_latency_at_zero():
-    rates = {"ways": [1e6, 1e6], "rate_out_both": 1e6, "rate_in_both": 1e6}
-    links = [{"from": k, "to": k + 1, "latency": 0.15, **rates} for k in range(6)]
-    found = from_measurements({"ranks": [{"host": "a", "speed": 1}] * 7, "links": links})
-    assert {found.latency[a][b] for a, b in pairs_of(7)} == {0.15}
-
-
 def test_a_doctor_s_report_without_links_is_refused():
     with pytest.raises(ValueError, match="it has no links"):
         from_measurements({"ranks": [{"host": "a", "speed": 1}] * 2, "links": []})

@@ -360,8 +360,7 @@ def _find_base(config: Config, folder: Path) -> str:
         return path
     # A run that has trained all weights does without its base, unless that is to be scored.
     path = stored_settings.name_base(path)
-    # A run that a release up to 3d215059 has resumed without its base has forgotten its place.
-    if stored_settings.is_kept(path):
+    if stored_settings.is_kept(path):  # The run's copy of the base's files has no weights.
         raise ConfigError(f"--base: {folder} does not know its base; name it with --model.path")
     if Path(path).is_absolute() and not Path(path).exists():
         raise ConfigError(f"--base: the base {path} is gone; name its new place with --model.path")

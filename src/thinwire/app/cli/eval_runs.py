@@ -83,7 +83,7 @@ def check_alike(runs: Sequence[Path], is_joined: bool) -> None:
     for run in others:
         other = StoredRun(run).read_config().model
         bases = [StoredRun(folder).base_identity for folder in (first, run)]
-        # Earlier releases have recorded neither a digest nor a commit.
+        # A model from scratch has neither, and a folder can't be compared with a commit.
         shared = bases[0].keys() & bases[1].keys() & {"digest", "commit"}
         is_same = all(bases[0][name] == bases[1][name] for name in shared)
         if model.kind != other.kind or not (is_same if shared else model.path == other.path):

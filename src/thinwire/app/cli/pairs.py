@@ -41,7 +41,7 @@ def run(arguments: Sequence[str]) -> int:
         document = {
             "pairs": [*map(_describe, left)],
             "revoked": [*map(_describe, revoked)],
-            # A staying process of any earlier release reads this, in order to notice an update.
+            # A staying process reads this, in order to notice an update.
             "version": versions.get_versions()["thinwire"],
         }
         print(json.dumps(document))

@@ -70,7 +70,7 @@ def _note_lost_run(oldest: Path) -> list[str]:
     if RunInfo.read_if_any(oldest).continues:
         cause = f"{oldest.name} continues a run that was moved, deleted or replaced"
         return [f"note: {cause}, so that run's training data are not recognized"]
-    # The releases up to 3d215059 have recorded only the path of the adapter.
+    # An adapter whose card names no run is known only by its path.
     adapter = Path(StoredRun(oldest).read_config().lora.adapter or "")
     if adapter.is_absolute() and not adapter.exists():
         cause = f"{oldest.name} continues {adapter}, which is gone"

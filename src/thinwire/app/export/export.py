@@ -30,10 +30,11 @@ from thinwire.app.config.requests import ORIGINAL
 from thinwire.app.export import gguf, model_usage, pretrained, publish
 from thinwire.app.export.gguf import hf_converter, projector
 from thinwire.app.export.gpt import save_as_gpt2
-from thinwire.app.runs import inference_settings, out_folder, result, stored_settings
+from thinwire.app.runs import inference_settings, out_folder, result
 from thinwire.app.runs.checkpoint import checkpoint_part, copied
 from thinwire.app.runs.checkpoint.latest import find_checkpoint
 from thinwire.app.runs.checkpoint.weights import MODEL_FILE
+from thinwire.app.runs.migration.exports import is_early_export
 from thinwire.app.runs.new_folder import atomic_folder, list_kept_folders
 from thinwire.app.runs.run_exports import read_card_metadata, remember_run
 from thinwire.app.runs.run_folder import RunFolder
@@ -153,7 +154,7 @@ def _is_export_of_run(out: Path, folder: Path) -> bool:
     """Return whether ``out`` is an export of the run in ``folder``."""
     if not out.is_dir():
         return False
-    if stored_settings.is_early_export(out):
+    if is_early_export(out):
         return out.resolve().parent == folder.resolve()
     return bool(read_card_metadata(out).get("run") == RunInfo.read(folder).run)
 

@@ -141,14 +141,12 @@ def _total_traffic(
     records: Sequence[Mapping[str, Any]],
     counters: Sequence[Mapping[str, Any]],
 ) -> dict[str, Any]:
-    """Return the traffic that the run last recorded, or sum ``counters`` for an older run."""
+    """Return the traffic that the run last recorded, or else the sum of its ``counters``."""
     reports = [
         record["traffic"]
         for record in (summary, *reversed(records))
         if record and "traffic" in record
     ]
-    if not reports and summary is not None:
-        counters = [*summary["links"], *summary["exchanges"], *summary["control"]]
     traffic: dict[str, Any] = reports[0] if reports else sum_traffic(counters)
     return traffic
 

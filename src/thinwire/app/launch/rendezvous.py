@@ -70,7 +70,7 @@ class Rendezvous:
         self._joined = False  # Until it has joined, the others wait for this rank.
         store, _, _ = next(rendezvous("env://", rank, world_size))
         self.job_store = PrefixStore(_PREFIX, store)
-        # The version is part of the token, so that no rank waits for it from an earlier release.
+        # The version is part of the token, so that a rank with other code is not waited for.
         self._version = versions.get_versions()["thinwire"]
         self.job_store.set(f"token/{rank}", f"{secrets.token_hex(8)} {self._version}")
         self._tokens: list[bytes] = []
@@ -102,7 +102,7 @@ class Rendezvous:
 
     def _check_versions(self) -> None:
         for rank, token in enumerate(self._tokens):
-            version = token.decode(errors="replace").partition(" ")[2] or "an earlier version"
+            version = token.decode(errors="replace").partition(" ")[2] or "unknown"
             if version != self._version:
                 machine = f"the machine of rank {rank}"
                 raise ConfigError(versions.format_other_version(self._version, version, machine))

@@ -105,7 +105,7 @@ def _read_base_commit(
 ) -> dict[str, str]:
     """Return the commit of the base that an adapter's card records, unless another is given.
 
-    The adapters of earlier releases name it nowhere else.
+    PEFT's configuration does not pin a base that ``model.path`` names again.
     """
     is_own_base = given.get("model.path") in (None, stored.get("base_model_name_or_path"))
     if not is_own_base or given.get("model.revision") or given.get("model.commit"):

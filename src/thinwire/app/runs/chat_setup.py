@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,8 +16,9 @@ from typing import Any, NamedTuple
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.model_kind import get_model_source, read_model_file, read_model_json
 from thinwire.app.runs import run_exports
+from thinwire.app.runs.migration import exports
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.runs.stored_settings import IMAGES, KEPT
+from thinwire.app.runs.stored_settings import KEPT
 from thinwire.utils.disk import write_json
 
 CHAT_FILE = "thinwire_chat.json"
@@ -88,8 +88,7 @@ class PixelLimit(NamedTuple):
         """Return the same for the run in ``folder``, which may have inherited it."""
         if (folder / KEPT / _LIMIT_FILE).exists():
             return cls._parse(read_model_json(str(folder / KEPT), _LIMIT_FILE))
-        # Earlier releases have it only in the settings.
-        return cls.from_config(config) if (folder / IMAGES).exists() else None
+        return cls._parse(exports.derive_pixel_record(config, folder))
 
     @classmethod
     def _parse(cls, record: Mapping[str, Any]) -> PixelLimit | None:
@@ -148,21 +147,12 @@ def _derive_settings(source: str, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_record(source: str) -> dict[str, Any]:
-    """Return the entries of ``CHAT_FILE``, also those that earlier releases have put elsewhere."""
-    record = read_model_json(source, CHAT_FILE)
-    if read_model_file(source, CHAT_FILE) is None:
-        record = {"system": _read_run_system(source)}
-    if "max_pixels" not in record and run_exports.has_file(Path(source), run_exports.CARD):
-        card = read_model_file(source, run_exports.CARD) or ""
-        if match := re.search(r"^\* Images: limited to about (\d[\d,]{,10}) pixels", card, re.M):
-            record["max_pixels"] = int(match[1].replace(",", ""))
-    return record
-
-
-def _read_run_system(source: str) -> str:
-    """Return the system prompt of an export of an earlier release, if it is in its run folder."""
+    """Return the entries of ``CHAT_FILE``. The models of other programs have no such file."""
+    has_file = read_model_file(source, CHAT_FILE) is not None
+    record = read_model_json(source, CHAT_FILE) if has_file else None
     run = run_exports.find_owner(Path(source))
-    return "" if run is None else RunInfo.read_if_any(run).system or ""
+    run_system = None if run is None else RunInfo.read_if_any(run).system
+    return exports.complete_chat_record(record, source, run_system)
 
 
 def read_sampling(source: str) -> dict[str, float]:

@@ -16,6 +16,7 @@ from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.model_kind import read_model_file
 from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.runs import stored_settings
+from thinwire.app.runs.migration.exports import is_early_export
 from thinwire.app.runs.run_info import RUN_FILE, RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils import confinement
@@ -61,7 +62,7 @@ def find_owner(folder: Path) -> Path | None:
     run_id = RunInfo.read_if_any(run).run
     is_own = (
         read_card_metadata(folder).get("run") == run_id
-        or stored_settings.is_early_export(folder)
+        or is_early_export(folder)
         or stored_settings.is_kept(str(folder))
     )
     return run if run_id and is_own else None

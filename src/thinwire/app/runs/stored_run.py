@@ -13,8 +13,10 @@ from typing import Any
 
 from thinwire.app.config import by_name, plugins, spelling
 from thinwire.app.config.config import KINDS, PRETRAINED, Config, ConfigError
+from thinwire.app.runs.migration.exports import is_early_export
+from thinwire.app.runs.migration.summaries import complete_summary
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.runs.stored_settings import KEPT, complete_old_settings, is_early_export
+from thinwire.app.runs.stored_settings import KEPT, complete_old_settings
 from thinwire.utils.console.words import printable, shell_line
 from thinwire.utils.disk import write_json
 
@@ -132,7 +134,7 @@ class StoredRun:
 
     def read_summary(self) -> Any:
         """Return the content of ``summary.json``. Raises OSError or ValueError."""
-        return json.loads(self.summary_path.read_bytes())
+        return complete_summary(json.loads(self.summary_path.read_bytes()))
 
     def write_summary(self, summary: dict[str, Any]) -> None:
         """Write ``summary.json``, which marks the run as complete. Raises OSError."""

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from thinwire.app.runs.migration.summaries import add_score_digest
 from thinwire.utils.disk import close_folder
 from thinwire.utils.json_records import parse_record
 
@@ -32,7 +33,7 @@ class Score:
         value: The loss, or the share of exact matches.
         base: The same for the base model, if that was scored.
         digest: A hash of the scored tokens, their loss mask and the images. Only scores with equal
-            digests are ranked against each other.
+            digests are ranked against each other. It is empty if the tokens are not known.
         trained: The number of scored records that the run has trained on.
         shares, base_shares: Further metrics, such as accuracy, of the run and of its base model.
     """
@@ -46,7 +47,7 @@ class Score:
     time: float
     value: float | None
     base: float | None = None
-    digest: str = ""
+    digest: str = dataclasses.field(kw_only=True)
     trained: int = 0
     shares: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
     base_shares: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
@@ -71,7 +72,7 @@ class Score:
 def append_scores(folder: Path, scores: Sequence[Score]) -> None:
     """Add scores in one write, so that those of two commands don't mix. Raises OSError."""
     lines = "".join(json.dumps(dataclasses.asdict(score)) + "\n" for score in scores)
-    close_folder(folder)  # Earlier releases have left it open.
+    close_folder(folder)  # A copy or an archive may have left it open.
     with (folder / SCORES).open("a+b", buffering=0) as file:
         file.seek(max(0, file.tell() - 1))
         if file.read(1) not in (b"", b"\n"):  # A full disk has cut the last line short.
@@ -89,7 +90,8 @@ def read_scores(folder: Path) -> tuple[list[Score], bool]:
     is_intact = True
     for line in filter(None, lines):
         try:
-            score = parse_record(Score, json.loads(line, parse_constant=lambda _: None))
+            fields = json.loads(line, parse_constant=lambda _: None)
+            score = parse_record(Score, add_score_digest(fields))
         except (ValueError, TypeError, RecursionError):
             is_intact = False
             continue

@@ -26,15 +26,6 @@ def complete_old_settings(values: dict[str, Any]) -> dict[str, Any]:
     return {"data.rules": 1, "plan.tied": "raw"} | values
 
 
-def is_early_export(out: Path) -> bool:
-    """Return whether a folder was exported by a release that did not record the run there."""
-    try:
-        card = (out / "README.md").read_bytes()
-    except OSError:
-        return False
-    return b", trained with thinwire" in card and b"thinwire_run" not in card
-
-
 def is_kept(source: str) -> bool:
     """Return whether ``source`` is the copy of a model's files in a run folder, without weights."""
     folder = Path(source)

@@ -22,7 +22,6 @@ from thinwire.app.cli.arguments import merge_settings
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.runs import adapter_config, chat_setup
-from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.pretrained import continued_adapter
 from thinwire.app.tasks.pretrained.hf_tokenizer import load_hf_tokenizer
 
@@ -128,11 +127,7 @@ def test_an_adapter_passes_on_how_it_is_asked(tmp_path):
         values = merge_settings({}, {"lora.adapter": str(file.parent), **given})
         return tuple(map(values.get, names))
 
-    # An adapter of an earlier release takes the prompt of its own run, and of no other.
-    RunInfo.create(tmp_path, "a1", system="Be long.")
     assert inherit() == (None, None)
-    (file.parent / "README.md").write_text('---\nthinwire_run: "a1"\n---\n')
-    assert inherit() == ("Be long.", None)
     file.write_text(json.dumps({"system": "Be brief.", "thinks": True}))
     assert inherit() == ("Be brief.", None)
     assert inherit(**{"train.dpo": True}) == ("Be brief.", "on")
@@ -141,11 +136,8 @@ def test_an_adapter_passes_on_how_it_is_asked(tmp_path):
         "off",
     )
 
-    # Earlier releases have the pixel limit only in the card, and never raised a processor's own.
     pixels = ("data.max_pixels", "data.raise_pixels")
     assert inherit(pixels) == (None, None)
-    (file.parent / "README.md").write_text("* Images: limited to about 2,600,000 pixels each\n")
-    assert inherit(pixels) == (2_600_000, None)
     assert inherit(pixels, **{"data.max_pixels": 900}) == (900, True)
     file.write_text(json.dumps({"system": "", "max_pixels": 800, "raise_pixels": True}))
     assert inherit(pixels) == (800, True)

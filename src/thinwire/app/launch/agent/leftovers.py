@@ -36,14 +36,7 @@ class ReceivedInputs:
     """The folders below ``RECEIVED`` that have, or would get, the inputs of one run."""
 
     def __init__(self, sources: Iterable[Source] = ()) -> None:
-        sources = [*sources]
-        if any(source.setting == SAMPLES_SOURCE for source in sources):
-            # An earlier release has sent this run the files themselves.
-            sources = [
-                dataclasses.replace(x, is_sent=True) if x.setting.startswith("data.") else x
-                for x in sources
-            ]
-        self._sources = [source for source in sources if source.is_sent]
+        self._sources = [source for source in _migrate_sources([*sources]) if source.is_sent]
         self._data = [source for source in self._sources if source.setting.startswith("data.")]
         self._marks: dict[Path, FolderLock] = {}
 
@@ -98,6 +91,16 @@ class ReceivedInputs:
         """Return the folders that have some of the run's data, model or code."""
         others = {download_dir(source) for source in self._sources if source not in self._data}
         return sorted({*self.data_folders(), *filter(Path.is_dir, others)})
+
+
+def _migrate_sources(sources: Sequence[Source]) -> Sequence[Source]:
+    """Count the data's files as sent, as the releases up to 2b6fd98b did in place of samples."""
+    if not any(source.setting == SAMPLES_SOURCE for source in sources):
+        return sources
+    return [
+        dataclasses.replace(source, is_sent=True) if source.setting.startswith("data.") else source
+        for source in sources
+    ]
 
 
 def _list_files(source: Source) -> list[Path]:

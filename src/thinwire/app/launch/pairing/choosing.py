@@ -54,7 +54,7 @@ def choose_pairs(names: str | None, need: Need, may_ask: bool = True) -> list[Pa
         named = _find_named(names, staying)
         return [_confirm(pair) for pair in named] if may_ask else named
     earlier = [pair for pair in staying if need.has_trained(pair)]
-    if not earlier:  # The run is older than the pair, or than the notes on shared runs.
+    if not earlier:  # The machines may have trained the run before they were paired.
         earlier = [pair for pair in staying if pair.name in need.hosts]
     places = need.count
     if need.is_resumed:  # The run's machines that are not paired keep their places too.

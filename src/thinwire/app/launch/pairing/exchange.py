@@ -1,7 +1,7 @@
 """The question of a staying machine and its answer, each one line of JSON over TLS.
 
-The staying machine dials with the pair's key, or with the run's key in order to be paired. All
-releases have to understand each other here, so a field may only be added, and needs a default.
+The staying machine dials with the pair's key, or with the run's key in order to be paired. Peers
+with different code meet here too, so a field may only be added, and needs a default.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Question:
         machine_id: The id by which it is known if it is paired again.
         name: Its name.
         address: The address that it has dialled.
-        version: The version of thinwire that its jobs would run. 2b6fd98b sends none.
+        version: The version of thinwire that its jobs would run.
         busy: The job that it is doing for another machine, if any.
         failed_job: The last job, if that has ended before it could tell its command why.
         failure: The reason, in that case.
@@ -59,7 +59,7 @@ class Answer:
         title: A few words on the command.
         secret: The key of a new pair, if the question has come with the run's key.
         refusal: Why there is no new pair, in that case.
-        version: The command's version of thinwire. 2b6fd98b sends none.
+        version: The command's version of thinwire.
         is_beginning: Whether the command wants that machine, but is still loading its libraries.
     """
 

@@ -10,9 +10,10 @@ import dataclasses
 import json
 import os
 import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import xxhash
 
@@ -35,7 +36,7 @@ RUNS = "runs"
 
 @dataclasses.dataclass(frozen=True)
 class Record:
-    """What the jobs of one run have written. Those of 2b6fd98b have only the first two fields.
+    """What the jobs of one run have written.
 
     Attributes:
         folders: The run folder, and the folders with received files.
@@ -47,7 +48,7 @@ class Record:
 
     folders: Sequence[str] = ()
     is_unfinished: bool = False
-    step: int | None = None
+    step: int = 0
     files: Mapping[str, int] = dataclasses.field(default_factory=dict)
     models: Sequence[str] = ()
 
@@ -61,9 +62,16 @@ def read_record(path: Path) -> Record | None:
     """Return a record, or None if the file is missing or is none."""
     with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
         values = json.loads(path.read_bytes())
-        if re.fullmatch(r"[0-9a-f]{16}", path.stem) and "folders" in values:
-            return parse_record(Record, values)
+        if re.fullmatch(r"[0-9a-f]{16}", path.stem) and "folders" in {**values}:
+            return parse_record(Record, _migrate_record(values))
     return None
+
+
+def _migrate_record(values: dict[str, Any]) -> dict[str, Any]:
+    """Let a record of 2b6fd98b, which has no step, cover all steps of its run."""
+    if values.get("step") is None:
+        return values | {"step": sys.maxsize}
+    return values
 
 
 def write_record(path: Path, record: Record) -> None:
@@ -85,7 +93,7 @@ def is_folder_of(folder: Path, path: Path) -> bool:
 def is_result_elsewhere(folder: Path, record: Record) -> bool:
     """Return whether the starting machine has got the result of the run in ``folder``."""
     # A join without --stay may have trained the run further.
-    has_ended = record.step is None or RunInfo.read_if_any(folder).committed <= record.step
+    has_ended = RunInfo.read_if_any(folder).committed <= record.step
     # In elastic training, the machine with the summary has the result.
     is_here = StoredRun(folder).is_complete or not _is_copied(folder)
     return has_ended and not record.is_unfinished and not is_here

@@ -123,7 +123,7 @@ class JobJoiner(Joiner):
         # Scripts and models without a run are told apart by their files.
         has_run = offer.run not in (None, STAND_IN)
         path = folders.locate_record(f"{offer.run}{offer.branch}" if has_run else offer.sources)
-        record = folders.read_record(path) or folders.Record(step=0)
+        record = folders.read_record(path) or folders.Record()
         sent = [source for source in offer.sources if source.is_sent]
         used = [*map(download_dir, sent), *({self.folder} - {Path()})]
         files = {str(x.path): x.size for source in sent for x in expected_files(source).values()}

@@ -58,10 +58,9 @@ class Ending:
 
 def report_ending(ending: Ending) -> None:
     """Tell the staying process how this process's job has ended."""
-    if running.PROGRESS_VARIABLE in os.environ:  # That of 2b6fd98b reads the log instead.
-        with contextlib.suppress(OSError):
-            progress = Path(os.environ[running.PROGRESS_VARIABLE])
-            write_json(progress.with_name(_ENDING), dataclasses.asdict(ending))
+    progress = Path(os.environ[running.PROGRESS_VARIABLE])
+    with contextlib.suppress(OSError):
+        write_json(progress.with_name(_ENDING), dataclasses.asdict(ending))
 
 
 class JobProcess:

@@ -103,12 +103,7 @@ def list_pairs() -> list[Pair]:
                 pairs.append(_read_pair(path))
             except (OSError, ValueError, TypeError, RecursionError):
                 _note_damage(path)
-    named: list[Pair] = []
-    for pair in sorted(pairs, key=lambda pair: pair.time):
-        # 2b6fd98b has not numbered the machines for which this one stays.
-        name = choose_name(pair.name, (other for other in named if other.stays == pair.stays))
-        named.append(dataclasses.replace(pair, name=name))
-    return named[::-1]
+    return _number_pairs(sorted(pairs, key=lambda pair: pair.time))[::-1]
 
 
 @functools.cache  # A command reads the pairs again and again.
@@ -143,15 +138,29 @@ def reload_same_pair(pair: Pair) -> Pair | None:
 
 
 def _read_pair(path: Path) -> Pair:
-    pair = parse_record(Pair, json.loads(path.read_bytes()))
+    pair = _migrate_consent(parse_record(Pair, json.loads(path.read_bytes())))
     parse(pair.address, may_be_here=True)
     _load_key(pair.secret)
     options.read_limits(pair.options)
     if not 0 <= pair.time < 1 << 33:
         raise ValueError("its time is no date")
-    if not pair.stays and pair.consent not in (YES, NO):  # Earlier releases had a further value.
-        pair = dataclasses.replace(pair, consent=UNASKED)
     return dataclasses.replace(pair, id=path.stem)
+
+
+def _migrate_consent(pair: Pair) -> Pair:
+    """Count the consent that 3d215059 has stored as ``implied`` as not given."""
+    if pair.stays or pair.consent in (YES, NO):
+        return pair
+    return dataclasses.replace(pair, consent=UNASKED)
+
+
+def _number_pairs(pairs: Iterable[Pair]) -> list[Pair]:
+    """Number equal names, which 2b6fd98b has stored for the machines that this one stays for."""
+    named: list[Pair] = []
+    for pair in pairs:
+        name = choose_name(pair.name, (other for other in named if other.stays == pair.stays))
+        named.append(dataclasses.replace(pair, name=name))
+    return named
 
 
 def save_pair(pair: Pair) -> None:

@@ -29,6 +29,7 @@ from thinwire.utils.console.words import shell_line
 _RELAY_S = 2.0  # between two attempts to take a pair's place at the relay
 _WATCH_S = 1.0  # between two looks for revoked pairs
 _OVERDUE_S = 10.0  # A staying machine asks twice a second.
+_UNKNOWN_VERSION = "names no version; update thinwire there, and restart that command"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -184,6 +185,9 @@ class Reception:
                 pairs.update_pair(pair, shown=self._invitation.address)
             if pair.secret not in (other.secret for other in self.invited):
                 return self._refusal
+            if not question.version:  # Such a process would never notice an update.
+                self._say(pair, f"note: thinwire join --stay on {pair.name} {_UNKNOWN_VERSION}")
+                return self._refusal
             self._let_in(pair)
         except ConfigError as error:
             return dataclasses.replace(self._refusal, refusal=str(error))
@@ -201,11 +205,6 @@ class Reception:
 
     def _find_obstacle(self, pair: Pair, question: Question) -> str:
         """Return why a machine that asks does not join now, or ""."""
-        if not question.version:  # Its installation may have been updated since.
-            return (
-                f"note: thinwire join --stay on {pair.name} is of an older version; update "
-                "thinwire there, and restart that command"
-            )
         if question.version != self._version:
             difference = versions.format_other_version(self._version, question.version, pair.name)
             return f"{difference}. Once {pair.name} has this version, it joins by itself"

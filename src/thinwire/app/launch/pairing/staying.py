@@ -258,13 +258,13 @@ class _Staying:
 
     def _can_join(self, pair: Pair, answer: Answer) -> bool:
         """Return whether this machine can join a command now, and say so if it can't."""
-        # A command of 2b6fd98b names no version, and learns of the difference only from a job.
-        if answer.version and answer.version != self._question.version:
+        if answer.version != self._question.version:
             if time.monotonic() > self._version_read_at + _VERSION_S:
                 self._read_version()
             ours = self._question.version
             if answer.version != ours:
-                difference = versions.format_other_version(ours, answer.version, pair.name)
+                theirs = answer.version or "unknown"
+                difference = versions.format_other_version(ours, theirs, pair.name)
                 self._complain(f"{difference}. This command then goes on by itself")
                 return False
         other = _find_other_job()

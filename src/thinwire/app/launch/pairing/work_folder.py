@@ -66,6 +66,6 @@ def _is_for_jobs(folder: Path) -> bool:
     """Return whether a folder is marked, or has nothing but the files of jobs."""
     if not folder.exists() or (folder / _MARK).exists():
         return True
-    # Earlier releases have set no mark, and have worked wherever the line was typed.
+    # A new folder has no mark yet, nor has one in which a join without --stay has worked.
     has_others = bool({*folder.iterdir()} - {folder / JOBS, folder / RECEIVED, folder / RUNS})
     return not has_others and all((run / CLAIM).exists() for run in (folder / RUNS).glob("*"))

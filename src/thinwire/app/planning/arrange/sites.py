@@ -19,6 +19,7 @@ from thinwire.app.planning.arithmetic import Arithmetic
 from thinwire.app.planning.arrange.nearness import estimate_untimed_routes
 from thinwire.app.planning.estimate.work import BlockTiming
 from thinwire.app.planning.simulation.costs import Host, Network, Route, Routes, Uplink
+from thinwire.app.runs.migration.summaries import add_pings
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
@@ -148,7 +149,7 @@ def read_links_file(path: Path) -> tuple[Sites, dict[str, Any] | None]:
         raise ConfigError(f"--links: can't read {path}: {reason}") from None
     if text.lstrip().startswith("{"):
         try:
-            document = json.loads(text)
+            document = add_pings(json.loads(text))
             return from_measurements(document), document
         except (ArithmeticError, LookupError, TypeError, ValueError, RecursionError) as error:
             raise ConfigError(
@@ -168,14 +169,11 @@ def from_measurements(document: Mapping[str, Any]) -> Sites:
     if len(ranks) > 1 and not document["links"]:
         raise ValueError("it has no links")
     speeds = [_require_positive(rank["speed"], "speed") for rank in ranks]
-    routes = dict(_read_link(ping, len(ranks), 0, 0) for ping in document.get("pings", ()))
+    routes = dict(_read_link(ping, len(ranks), 0, 0) for ping in document["pings"])
     for link in document["links"]:
         measured = *link["ways"], link["rate_out_both"], link["rate_in_both"]
         rates = [_require_positive(rate, "rate") for rate in measured]
         routes.update([_read_link(link, len(ranks), *rates)])
-    # Earlier releases have pinged only some pairs of more than six ranks.
-    farthest = Route(max((route.latency for route in routes.values()), default=0.0), 0, 0)
-    routes = dict.fromkeys(itertools.combinations(range(len(ranks)), 2), farthest) | routes
     network = Network.from_links(len(ranks), estimate_untimed_routes(routes))
     sites = [
         Site(f"{rank['host']} (rank {k})", host.up, host.down, speed / speeds[0])

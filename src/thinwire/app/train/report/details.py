@@ -40,8 +40,8 @@ def describe_bits(summary: Mapping[str, Any]) -> str | None:
 
 
 def _describe_prefix_saving(summary: Mapping[str, Any]) -> str | None:
-    """Describe what a shared prefix has saved. Earlier releases did not record that."""
-    saving = summary.get("prefix_saving")
+    """Describe what a shared prefix has saved; None if it has saved nothing."""
+    saving = summary["prefix_saving"]
     if not saving:
         return None
     text = f"A shared prefix saved about {100 * saving:.0f} % of the positions"

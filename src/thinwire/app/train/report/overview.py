@@ -402,7 +402,7 @@ def format_results(summary: Mapping[str, Any]) -> list[str]:
             before = summary.get(f"{split}_loss_before")
             if before is not None and suffix:  # That loss was measured with the codec on.
                 suffix = f" (over compressed links, where it is now {coded})"
-            if split == "val" and summary.get("validation", {}).get("links") == "compressed":
+            if split == "val" and summary["validation"]["links"] == "compressed":
                 suffix = " (the result over links of 6 bits; thinwire eval uses exact ones)"
             if before is None:
                 lines.append(f"{name} loss {exact}{suffix}")

@@ -74,16 +74,11 @@ def _iter_byte_counts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[st
     """Yield the kind of traffic, the sent bytes and the uncompressed bytes of each counter."""
     for report in reports:
         kind = _KINDS.get(report["direction"], report["direction"])
-        # A summary of an earlier release knows neither the transport's own bytes, nor by how much
-        # those of an evaluation were compressed.
-        plain = report["payload_bytes"] + report["header_bytes"]
-        uncompressed = report.get("uncompressed_bytes", report["raw_bytes"])
-        yield kind, report.get("sent_bytes", plain), uncompressed
-        evaluated = report.get("evaluation_sent_bytes", report["evaluation_bytes"])
+        yield kind, report["sent_bytes"], report["uncompressed_bytes"]
         yield (
             EVALUATION if report["edge"] >= 0 else kind,
-            evaluated,
-            report.get("evaluation_uncompressed_bytes", evaluated if report["edge"] >= 0 else 0),
+            report["evaluation_sent_bytes"],
+            report["evaluation_uncompressed_bytes"],
         )
 
 

@@ -18,6 +18,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire.app.config.config import ConfigError
+from thinwire.app.runs.migration import exports
 from thinwire.app.runs.run_exports import RECORDED, read_card_metadata
 from thinwire.models.files import Files, read
 from thinwire.utils.console.bar import Bar
@@ -79,7 +80,7 @@ def check_base(source: str, recorded: Mapping[str, Any], subject: str) -> None:
     ``subject`` names the run or the adapter in the message.
     """
     kind = next((kind for kind in ("commit", "digest") if kind in recorded), None)
-    if kind is None:  # Earlier releases have recorded none.
+    if kind is None:  # The adapters of other programs record none.
         return
     current = identify_model(source, recorded)
     if kind not in current:
@@ -103,30 +104,33 @@ def describe_base(source: str, previous: Mapping[str, Any] | None = None) -> dic
 
     A commit may have two sets of weights, and without the hub, the cache decides which are read.
     """
-    with blame("--model.path", OSError, ValueError):
-        file = min(Files(source).weights().values(), default="")
+    file = _find_first_file(source)
     return identify_model(source, previous) | {"file": file}
+
+
+def _find_first_file(source: str) -> str:
+    with blame("--model.path", OSError, ValueError):
+        return min(Files(source).weights().values(), default="")
 
 
 def check_weights_file(source: str, recorded: Mapping[str, Any], subject: str) -> None:
     """Raise ConfigError if ``source`` has two sets of weights, and a run has read the other."""
-    if "file" in recorded and "commit" not in recorded:
-        return  # ``check_base`` compares the digest, which would be computed twice.
     with blame("--model.path", OSError, ValueError):
-        # The releases up to 3d215059 have recorded no file, and preferred an index.
-        trained = recorded.get("file") or Files(source).find_hidden_weights()
-    if trained is None:
-        return
-    current = describe_base(source, recorded)
-    if "file" in recorded:
-        is_other = current.get("commit") == recorded["commit"] and current["file"] != trained
-    else:  # Both sets may be equal, or the index may have come later.
-        is_other = "digest" not in current or current["digest"] != recorded.get("digest")
-    if is_other:
+        trained = exports.find_former_weights(
+            recorded,
+            lambda: Files(source).find_hidden_weights(),
+            lambda: identify_model(source, recorded),
+        )
+    # A digest covers the choice of the file, and ``check_base`` compares it.
+    if {"commit", "file"} <= recorded.keys():
+        current = describe_base(source, recorded)
+        if current.get("commit") == recorded["commit"] and current["file"] != recorded["file"]:
+            trained = recorded["file"]
+    if trained:
         raise ConfigError(
             f"{subject} was trained on the weights of {printable(str(trained))}, but {source} also "
-            f"has {current['file']}, which is read now, as in transformers; copy the model without "
-            "that file, and name the copy with --model.path"
+            f"has {_find_first_file(source)}, which is read now, as in transformers; copy the "
+            "model without that file, and name the copy with --model.path"
         )
 
 

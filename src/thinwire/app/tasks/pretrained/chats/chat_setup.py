@@ -44,7 +44,7 @@ def find_system_prompt(config: Config, folder: Path) -> str | None:
     for info in map(RunInfo.read_if_any, (folder / BACKUP, folder)):
         if info.system is not None:
             return info.system
-    try:  # Earlier releases did not record it.
+    try:  # A run records it only when it begins to train on texts.
         return texts.common_system_prompt(texts.read_records(config).train)
     except ConfigError:
         return config.data.system

@@ -44,7 +44,7 @@ def compare_runs(runs: Sequence[dict[str, Any]]) -> ScoreTable:
         if any(other["records"] for other in runs):
             facts["data"] = _format_records(run["records"])
         facts["state"] = run["state"]
-        columns.append(Column(run["name"], run["step"], _list_scores(run, runs), facts))
+        columns.append(Column(run["name"], run["step"], _list_scores(run), facts))
     table = build_table(columns)
     for run in runs:
         run["verdict"] = table.verdict if run["name"] == table.subject else ""
@@ -66,7 +66,7 @@ def _has_compressed_base(run: Mapping[str, Any]) -> bool:
     if is_scored or not _read_base_scores(run):
         return False
     summary = run["summary"]
-    if "validation" in summary and summary["validation"]["passes"] == 1:
+    if summary["validation"]["passes"] == 1:
         return "link_divergence" in summary  # Only lossy links are probed.
     return read_scores(summary, "val", "_codec") != read_scores(summary, "val")
 
@@ -75,9 +75,9 @@ def _iter_differences(runs: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, 
     """Yield each setting of interest in which the runs differ, with the values they have used."""
     used = [*map(_list_used_values, runs)]
     names = [name for run in runs for name in run["options"] or ()]
-    # Runs of earlier releases have not recorded which of their settings were given.
-    old = [run["settings"] for run in runs if run["options"] is None]
-    names += [name for one in old for name in one if len({x.get(name) for x in old}) > 1]
+    # The run of a script does not record which of its settings were given.
+    scripts = [run["settings"] for run in runs if run["options"] is None]
+    names += [name for one in scripts for name in one if len({x.get(name) for x in scripts}) > 1]
     for name in dict.fromkeys([*_LEADING, *names]):
         is_shown_as_parent = name == "lora.adapter"
         if name in _INCIDENTAL or name.startswith("checkpoint.") or is_shown_as_parent:
@@ -115,7 +115,7 @@ def _format_records(records: Mapping[str, int]) -> str:
     return ", ".join(counts) or "–"
 
 
-def _list_scores(run: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> list[Score]:
+def _list_scores(run: Mapping[str, Any]) -> list[Score]:
     """Return the validation of a run, and the scores that ``eval`` has stored."""
     scores = [Score(**fields) for fields in run["scores"]]
     if run["val_loss"] is None:
@@ -137,7 +137,7 @@ def _list_scores(run: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> l
         time=0.0,
         value=run["val_loss"],
         base=before.get("loss"),
-        digest=repr(_identify_validation(run, runs)) if is_complete else "",
+        digest=repr(_identify_validation(run)) if is_complete else "",
         shares=select_shares(read_scores(summary, "val")),
         base_shares=before,
     )
@@ -147,14 +147,8 @@ def _list_scores(run: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> l
     return [validation, *(score for score in scores if score.variant != HELD_OUT)]
 
 
-def _identify_validation(run: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> object:
+def _identify_validation(run: Mapping[str, Any]) -> object:
     """Return a key that runs share if their validation losses can be compared."""
     settings = run["settings"]
-    data = run["summary"]["data"]
     key = settings.get("train.quick"), identify_loss(settings)  # The former takes fewer samples.
-    # Earlier releases have recorded only the digest of all data, which a later run may share.
-    for other in (run, *runs):
-        twin = other["summary"].get("data", {})
-        if "validation_digest" in twin and twin.get("sha256") == data.get("sha256"):
-            return *key, twin["validation_digest"]
-    return *key, data.get("sha256")
+    return *key, run["summary"]["data"]["validation_digest"]

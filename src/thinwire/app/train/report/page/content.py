@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.runs import stored_scores
+from thinwire.app.runs.metrics import replace_non_finite
+from thinwire.app.runs.migration.summaries import add_validation_digests
 from thinwire.app.runs.run_exports import find_run
 from thinwire.app.runs.run_info import RUN_FILE, RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -51,6 +53,7 @@ class Runs:
             self._read_run(folder) | {"name": str(folder.relative_to(common))} for folder in folders
         ]
         pages.sort(key=lambda page: page["started"])
+        add_validation_digests([page["summary"] for page in pages])
         for page in pages:
             if not page.pop("has_intact_scores"):
                 self.skipped.append(f"damaged lines of {page['name']}/{stored_scores.SCORES}")
@@ -113,9 +116,18 @@ def _read_json_or_toml(path: Path) -> dict[str, Any]:
         raise ValueError(f"{path.name} is damaged") from None
 
 
+def _read_summary(folder: Path) -> dict[str, Any]:
+    try:
+        return dict(replace_non_finite(StoredRun(folder).read_summary()))
+    except FileNotFoundError:
+        return {}
+    except ValueError:
+        raise ValueError("summary.json is damaged") from None
+
+
 def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
     config = _read_json_or_toml(folder / "config.toml")
-    summary = _read_json_or_toml(StoredRun(folder).summary_path)
+    summary = _read_summary(folder)
     # The run of a script has no such file.
     run_info = RunInfo.read(folder, is_strict=False) if (folder / RUN_FILE).exists() else RunInfo()
     metrics = history.latest | summary
@@ -132,7 +144,7 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
         kinds = []
     scores = [(f"{s['loss']:.4f}", f"loss, {name}") for name, s in run_info.scores.items()]
     stored, is_intact = stored_scores.read_scores(folder)
-    # Earlier releases did not record the start, but some files are written only then.
+    # The run of a script does not record its start, so its oldest file stands for that.
     started = run_info.started or min(path.lstat().st_mtime for path in folder.glob("[!.]*"))
     return {
         "started": started,
@@ -210,7 +222,7 @@ def _machine_rows(run_info: RunInfo, summary: Mapping[str, Any]) -> Iterator[lis
             _format_bytes(size) if size else "–" for size in (rank["capacity"], rank["need"], peak)
         ]
         device = str(rank["device"])
-        if device != "cpu" and "dtype" in rank:  # Earlier releases did not record it.
+        if device != "cpu":
             device += f" in {rank['dtype']}"
         yield [str(rank["host"]), device, str(rank["layers"]), *sizes, busy]
 

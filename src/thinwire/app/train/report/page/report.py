@@ -43,7 +43,7 @@ _PAGE = """<!doctype html>
 <script type="application/json" id="data">{data}</script>
 <script>{script}</script></html>
 """
-#: The pages of all releases begin with these lines, by which they are told from a user's files.
+#: Stored pages begin with these lines, by which they are told from a user's files.
 _FIRST_LINES = (
     b"<!doctype html>",
     b'<html lang="en"><meta charset="utf-8"><title>thinwire</title>',
