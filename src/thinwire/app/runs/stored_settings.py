@@ -15,15 +15,6 @@ BASE_DEFAULTS = "base_template_defaults.json"  # in KEPT: the defaults before th
 IMAGES = ".images.json"  # A run keeps no copy of its images, but can name one that has changed.
 
 
-def is_early_export(out: Path) -> bool:
-    """Return whether a folder was exported by a release that did not record the run there."""
-    try:
-        card = (out / "README.md").read_bytes()
-    except OSError:
-        return False
-    return b", trained with thinwire" in card and b"thinwire_run" not in card
-
-
 def is_kept(source: str) -> bool:
     """Return whether ``source`` is the copy of a model's files in a run folder, without weights."""
     folder = Path(source)
