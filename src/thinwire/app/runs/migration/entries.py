@@ -80,6 +80,13 @@ def note_files_digest(entries: Entries, folder: Path) -> Entries:
     return {"files_sha256": match[1].decode()} if match else {}
 
 
+def note_dtypes(entries: Entries, folder: Path) -> Entries:
+    """Early tables of machines do not say in which dtype each rank has computed."""
+    machines = entries["machines"]
+    ranks = [{"dtype": "an unknown dtype", **rank} for rank in machines["ranks"]]
+    return {"machines": machines | {"ranks": ranks}}
+
+
 def split_layout(entries: Entries, folder: Path) -> Entries:
     """Up to 3cc7fdf6, a run stored a mixture of given and chosen settings.
 
@@ -123,4 +130,12 @@ def _name_arrange(stored: Mapping[str, Any]) -> str:
     return "all" if stored.get("uses_all") else "auto"
 
 
-_STEPS = (drop_rules, note_meeting, note_export, note_files_digest, split_layout, split_request)
+_STEPS = (
+    drop_rules,
+    note_meeting,
+    note_export,
+    note_files_digest,
+    note_dtypes,
+    split_layout,
+    split_request,
+)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 #: The kinds of traffic in 69e97e5 by the directions of their counters, in the order of a report.
@@ -86,11 +86,6 @@ def add_validation_digests(summaries: Sequence[dict[str, Any]]) -> None:
 def add_score_digest(score: Any) -> dict[str, Any]:
     """Give a score of 2b6fd98b an empty digest, with which it is not ranked. Raises TypeError."""
     return {"digest": "", **score}
-
-
-def add_rank_dtypes(ranks: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the ``ranks`` of ``machines`` in ``run.json``, each with a ``dtype`` to be shown."""
-    return [{"dtype": "an unknown dtype", **rank} for rank in ranks]
 
 
 def add_pings(report: dict[str, Any]) -> dict[str, Any]:

@@ -190,7 +190,7 @@ def _list_options(run_info: RunInfo) -> dict[str, str] | None:
     if given.get("lora.adapter"):
         derived = [name for name in given if name.startswith((*_OF_ADAPTER, *_OF_ADAPTER_DATA))]
         given = given.drop({*derived} - {*given.typed})
-    options = dict(_flatten_settings({n: "none" if x is None else x for n, x in given.items()}))
+    options = dict(_format_settings(given))
     return options | ({} if given.arrange in ("none", "auto") else {"arrange": given.arrange})
 
 
@@ -230,7 +230,7 @@ def _format_settings(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for name, value in settings.items():
         if value is None:
             yield name, "none"
-        elif value not in ("", ()):
+        elif value not in ("", (), []):
             yield name, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
