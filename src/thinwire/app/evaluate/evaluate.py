@@ -684,7 +684,8 @@ def _load_predictors(run: Run, run_folder: RunFolder, latest: LatestCheckpoint) 
     states = {
         shard.folder: shard.manifest["pipeline"]
         for shard in first_replica_shards(latest).values()
-        if run.task.partition_key(read_saved_config(shard.manifest, run_folder.folder)) == cut
+        if run.task.partition_key(read_saved_config(shard.manifest, run_folder.folder, run.config))
+        == cut
     }
     lines = run.pipeline.expect(states)
     return [f"{line}, so a score with compression may differ from the run's" for line in lines]

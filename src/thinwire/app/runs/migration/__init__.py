@@ -42,6 +42,7 @@ from thinwire.app.runs.migration.shards import (
     find_renaming,
     has_other_rules,
     migrate_manifest,
+    read_family,
 )
 
 __all__ = [
@@ -63,6 +64,7 @@ __all__ = [
     "needs_migration",
     "note_model_effects",
     "read_entries",
+    "read_family",
     "read_saved_settings",
     "read_settings",
     "read_settings_file",

@@ -7,10 +7,6 @@ number, so a migration that is killed at any moment leaves a run that opens as i
 
 from __future__ import annotations
 
-import contextlib
-import functools
-import itertools
-import json
 import os
 import shutil
 from collections.abc import Mapping
@@ -23,7 +19,7 @@ from thinwire.app.config.spelling import CONFIG_FILE, KEPT
 from thinwire.app.runs.migration import effects, run_file, shards
 from thinwire.app.runs.migration.entries import migrate_entries
 from thinwire.app.runs.migration.run_file import FORMAT, RUN_FILE
-from thinwire.app.runs.migration.settings import Settings, StoredModel, migrate_settings
+from thinwire.app.runs.migration.settings import Settings, migrate_settings
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import listed
@@ -65,13 +61,17 @@ def replace_entries(folder: Path, entries: dict[str, Any]) -> None:
 
 def read_settings(folder: Path) -> Settings:
     """Return the settings of the run in ``folder`` by their dotted names. Raises ConfigError."""
-    return _migrate(*_read_stored_settings(folder), folder)
+    stored, number = _read_stored_settings(folder)
+    return migrate_settings(stored, number, str(_read_model_config(folder).get("model_type")))
 
 
-def read_saved_settings(manifest: Mapping[str, Any], folder: Path) -> Settings:
-    """Return the settings with which a shard of the run in ``folder`` was saved."""
-    settings, _ = _parse_settings(spelling.parse_toml(manifest["config"], folder), folder)
-    return _migrate(settings, shards.get_format(manifest), folder)
+def read_saved_settings(manifest: Mapping[str, Any], folder: Path, family: str = "") -> Settings:
+    """Return the settings with which a shard was saved. Raises ConfigError, which names ``folder``.
+
+    ``family`` is the result of ``read_family``, on which only the targets of LoRA depend.
+    """
+    stored, _ = _parse_settings(spelling.parse_toml(manifest["config"], folder), folder)
+    return migrate_settings(stored, shards.get_format(manifest), family)
 
 
 def read_settings_file(path: Path) -> Settings:
@@ -114,24 +114,6 @@ def needs_migration(folder: Path) -> bool:
     return "format" not in stored
 
 
-def _migrate(settings: Settings, number: int, folder: Path) -> Settings:
-    return migrate_settings(settings, number, functools.partial(_read_model, folder, settings))
-
-
-def _read_model(folder: Path, settings: Settings) -> StoredModel:
-    """Return what the folder has of the run's model, in its own shards and in copies of others."""
-    names = set()
-    roots = {folder, Path(settings.get("checkpoint.dir") or folder)}
-    patterns = ("rank-*/step-*/manifest.json", "*/rank-*/step-*/manifest.json")
-    for root, pattern in itertools.product(roots, patterns):
-        for path in filter(Path.is_file, root.glob(pattern)):
-            with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
-                names.update(
-                    map(str, json.loads(path.read_bytes())["manifest"]["weights"]["names"])
-                )
-    return StoredModel(_read_model_config(folder), names)
-
-
 def _read_model_config(folder: Path) -> dict[str, Any]:
     return read_model_json(str(folder / KEPT)) if (folder / KEPT).is_dir() else {}
 
@@ -154,8 +136,8 @@ def migrate_folder(folder: Path) -> str:
     line = ""
     # A machine that has joined has no settings before its first step.
     if (folder / CONFIG_FILE).exists():
-        stored, number = _read_stored_settings(folder)
-        settings = _migrate(stored, number, folder)
+        _, number = _read_stored_settings(folder)
+        settings = read_settings(folder)
         line = _describe_migration(folder, number, settings)
         _keep_earlier(folder, RUN_FILE)
         _keep_earlier(folder, CONFIG_FILE)

@@ -6,13 +6,12 @@ and the manifests of its shards take the same steps, so that they still agree af
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import re
-from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from thinwire.app.config.config import QUANTIZED
+from thinwire.app.runs.migration.shards import TEXT_MODEL_PREFIXES
 
 Settings = dict[str, Any]
 
@@ -20,29 +19,17 @@ Settings = dict[str, Any]
 RULES = "data.rules"
 
 
-@dataclasses.dataclass(frozen=True)
-class StoredModel:
-    """What a run has stored of its pretrained model.
+def migrate_settings(stored: Settings, number: int, family: str) -> Settings:
+    """Return the settings of a run of the format ``number`` after the steps that it needs.
 
-    Attributes:
-        config: The entries of its ``config.json``.
-        names: The names of the trained tensors in the shards on this machine.
+    ``family`` is the ``model_type`` of its pretrained model, if it has one.
     """
-
-    config: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    names: Collection[str] = ()
-
-
-def migrate_settings(
-    stored: Settings, number: int, read_model: Callable[[], StoredModel]
-) -> Settings:
-    """Return the settings of a run of the format ``number`` after the steps that it needs."""
     settings = dict(stored)
     for last_format, step in _STEPS:
         if number <= last_format:
             settings |= step(settings)
-    if number <= 2 and settings.get("lora.rank"):
-        settings |= pin_multimodal_targets(settings, read_model())
+    if number <= 2 and family in TEXT_MODEL_PREFIXES:
+        settings |= pin_text_model_targets(settings)
     return settings
 
 
@@ -89,20 +76,17 @@ def pin_trained_layers(settings: Settings) -> Settings:
     return {"lora.layout": json.dumps({"modules_to_save": layers})}
 
 
-def pin_multimodal_targets(settings: Settings, model: StoredModel) -> Settings:
-    """A model that also reads images had other default targets than its text model has."""
-    if settings.get("lora.targets") or "text_config" not in model.config:
-        return {}
-    layers = (name.partition(".lora_A.")[0] for name in model.names if ".lora_A." in name)
-    targets = sorted({layer.rpartition(".")[2] for layer in layers})
-    return {"lora.targets": ",".join(targets)} if targets else {}
+def pin_text_model_targets(settings: Settings) -> Settings:
+    """PEFT had no default targets for the text model of a multimodal one, so all were adapted."""
+    is_causal_lora = settings.get("model.kind") == "causal-lm" and settings.get("lora.rank")
+    return {"lora.targets": settings.get("lora.targets") or "all-linear"} if is_causal_lora else {}
 
 
 def _split_names(text: str) -> list[str]:
     return text.replace(",", " ").split()
 
 
-#: The steps that need only the settings, each with the last format that takes it.
+#: Each step has the last format that takes it.
 _STEPS = (
     (1, sum_tied_gradients_exactly),
     (10, keep_later_features_off),

@@ -16,7 +16,7 @@ from thinwire.app.runs.migration.run_file import FORMAT
 _MIGRATED_FROM = "migrated_from"
 #: Up to 126108d, these families were trained as text models. The names of their tensors then began
 #: with the first text, which is the second today.
-_TEXT_MODEL_PREFIXES = {
+TEXT_MODEL_PREFIXES = {
     "qwen3_5": ("model.", "model.language_model."),
     "qwen3_5_moe": ("model.", "model.language_model."),
     "llama4": ("", "language_model."),
@@ -58,17 +58,21 @@ def has_other_rules(manifest: Mapping[str, Any]) -> bool:
     return get_format(manifest) < 10
 
 
+def read_family(config: Config) -> str:
+    """Return the ``model_type`` of a run's causal language model, and "" for any other model."""
+    if config.model.kind != "causal-lm":
+        return ""
+    return str(read_model_json(config.model.files).get("model_type"))
+
+
 def find_renaming(config: Config) -> Callable[[str], str]:
     """Return the function that gives a stored tensor of a run its present name."""
-    family = None
-    if config.model.kind == "causal-lm":
-        family = read_model_json(config.model.files).get("model_type")
-    return functools.partial(name_language_model, str(family))
+    return functools.partial(name_language_model, read_family(config))
 
 
 def name_language_model(family: str, name: str) -> str:
     """Return the name that a tensor of a text model has inside its model with a vision tower."""
-    if family not in _TEXT_MODEL_PREFIXES or "language_model." in name:
+    if family not in TEXT_MODEL_PREFIXES or "language_model." in name:
         return name
-    earlier, present = _TEXT_MODEL_PREFIXES[family]
+    earlier, present = TEXT_MODEL_PREFIXES[family]
     return present + name.removeprefix(earlier) if name.startswith(earlier) else name

@@ -101,7 +101,7 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
         say(screen, Status(f"resume: {line}"))
         return ResumedProgress()
     metadata = _gather_metadata(checkpoint, run_folder, place.rank)
-    before = read_saved_config(metadata, run_folder.folder)
+    before = read_saved_config(metadata, run_folder.folder, run.config)
     metadata["replicas"] = before.parallel.data
     _check_resumable(run, run_folder, metadata, before, checkpoint.key.step)
     for line in _describe_resume_changes(run, metadata):
@@ -152,9 +152,10 @@ def _restore(
     return progress, lines
 
 
-def read_saved_config(manifest: Mapping[str, Any], folder: Path) -> Config:
-    """Return the settings with which a shard of the run in ``folder`` was written."""
-    config = by_name.build(migration.read_saved_settings(manifest, folder))
+def read_saved_config(manifest: Mapping[str, Any], folder: Path, present: Config) -> Config:
+    """Return the settings with which a shard was written, to compare with the ``present`` ones."""
+    family = migration.read_family(present)
+    config = by_name.build(migration.read_saved_settings(manifest, folder, family))
     # Local steps have two spellings. If the exchange was a plugin's that is gone, the run has been
     # given another one, and the comparison of the two resets its state.
     with contextlib.suppress(ConfigError):
@@ -174,7 +175,7 @@ def _has_same_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any
     """Return whether a shard has the stages that this rank has now, cut at the same places."""
     if manifest["stages"] != [stage.stage_index for stage in run.stages]:
         return False
-    saved_config = read_saved_config(manifest, run_folder.folder)
+    saved_config = read_saved_config(manifest, run_folder.folder, run.config)
     return run.task.partition_key(saved_config) == run.task.partition_key(run.config)
 
 
