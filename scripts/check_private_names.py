@@ -25,7 +25,7 @@ def is_private(name: str) -> bool:
 
 def may_have_underscore(stem: str) -> bool:
     """Return whether a file is one of the few whose names begin with an underscore."""
-    return stem == "_compat" or stem.endswith("_internals")
+    return stem.endswith("_internals")
 
 
 def list_imports(tree: ast.Module) -> Iterator[tuple[str, ast.alias]]:

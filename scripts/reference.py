@@ -23,8 +23,8 @@ from scripts.api_pages import API_PAGES, ApiPage
 from thinwire.app import cli
 from thinwire.app.cli.settings_help import TRAIN_HELP
 from thinwire.app.config import by_name
-from thinwire.utils.compatibility import has_internal_mark, is_internal
 from thinwire.utils.console.parser import Parser
+from thinwire.utils.internal import has_internal_mark, is_internal
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
 _NOTE = "<!-- `make docs` writes this page from the code. Do not edit it. -->"
@@ -146,7 +146,6 @@ def _members(kind: type, public: set[int]) -> dict[str, Any]:
         for name, member in members.items()
         if (isinstance(member, kinds) or inspect.isroutine(member))
         and not is_internal(kind, name)
-        and name not in getattr(kind, "__renamed__", ())
         and member.__doc__
         and not member.__doc__.startswith(("Alias for field", "Configure whether"))
     }

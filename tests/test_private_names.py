@@ -9,7 +9,7 @@ import thinwire as tw
 from scripts import reference
 from scripts.check_private_names import find_faults
 from tests.released import interface
-from thinwire.utils.compatibility import internal, is_internal
+from thinwire.utils.internal import internal, is_internal
 
 BASE = """
 class Base:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from thinwire import _compat
 from thinwire.utils import broken_packages as _broken_packages
 from thinwire.utils import lazy_imports as _lazy_imports
 
 __version__ = "0.2.0"
-_compat.install()
 
 if TYPE_CHECKING:
     from thinwire import optim as optim

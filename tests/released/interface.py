@@ -10,10 +10,7 @@ import io
 import json
 import re
 
-try:
-    from thinwire.utils.compatibility import has_internal_mark, is_internal
-except ImportError:  # The releases up to bea3ee4c have no marks.
-    has_internal_mark = is_internal = lambda *_: False
+from thinwire.utils.internal import has_internal_mark, is_internal
 
 MODULES = (
     "thinwire",
@@ -21,6 +18,7 @@ MODULES = (
     "thinwire.exchange",
     "thinwire.predict",
     "thinwire.linear",
+    "thinwire.units",
     "thinwire.data_parallel",
 )
 COMMANDS = (
@@ -34,11 +32,8 @@ def python():
     """Return each public object by its name."""
     found = {}
     for name in MODULES:
-        with contextlib.suppress(ModuleNotFoundError):
-            module = importlib.import_module(name)
-            names = module.__all__
-            found |= {f"{name}.{key}": getattr(module, key) for key in names}
-    found["thinwire.units.parse_rate"] = importlib.import_module("thinwire.units").parse_rate
+        module = importlib.import_module(name)
+        found |= {f"{name}.{key}": getattr(module, key) for key in module.__all__}
     for name, kind in [*found.items()]:
         is_opaque = name.startswith("thinwire.predict.") and not name.endswith(".Source")
         owners = inspect.getmro(kind) if inspect.isclass(kind) and not is_opaque else ()
@@ -70,7 +65,6 @@ def help_of(command):
 
     with contextlib.redirect_stdout(shown := io.StringIO()), contextlib.suppress(SystemExit):
         cli.main([*command.split(), "--help-all"])
-        cli.main([*command.split(), "--help"])  # Older releases refuse the first.
     return shown.getvalue()
 
 

@@ -154,7 +154,7 @@ def test_the_twin_that_gpu_kernels_are_held_to_has_the_bits_of_the_algorithm():
     assert torch.equal(m, twin)
 
 
-def test_a_codec_that_overrides_the_released_step_is_called_and_can_call_its_base():
+def test_a_codec_that_overrides_the_public_step_is_called_and_can_call_its_base():
     calls = []
 
     class Own(type(codec("bf16"))):

@@ -4,7 +4,8 @@ import subprocess
 import sys
 
 import pytest
-from thinwire.units import parse_bytes, parse_latency, parse_rate
+
+from thinwire.utils.units import parse_bytes, parse_latency, parse_rate
 
 
 @pytest.mark.parametrize(

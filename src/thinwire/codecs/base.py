@@ -22,8 +22,8 @@ from thinwire.codecs.valid import row_major
 from thinwire.native import Bound, delta_reference
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.utils import devices
-from thinwire.utils.compatibility import Internal, internal, renamed, renamed_members
 from thinwire.utils.errors import NonFiniteError
+from thinwire.utils.internal import Internal, internal
 from thinwire.utils.spec import Named
 
 if TYPE_CHECKING:
@@ -34,7 +34,6 @@ Lengths = Sequence[int] | Tensor
 _CODED_IN_PLACE = ("cpu", "cuda", "meta")
 
 
-@renamed_members(together="encodes_rows_jointly")
 @dataclasses.dataclass(frozen=True)
 class Codec(Named):
     """Base class of stateless codecs, which encode a tensor as a 1-D uint8 payload and decode it.
@@ -360,7 +359,6 @@ class Codec(Named):
         """
         return torch.ones((rows, math.prod(shape) // max(rows, 1)), dtype=torch.bool)
 
-    @renamed(keeping="ref_format")
     def encode_change(
         self,
         x: Tensor,
@@ -404,7 +402,6 @@ class Codec(Named):
         """Return the sum of squares of each row of ``x``, with the same bits on all machines."""
         return delta_reference.energies(x).tolist()
 
-    @renamed(keeping="ref_format")
     def decode_change(
         self,
         payload: Tensor,

@@ -29,7 +29,6 @@ from thinwire.codecs import zstd
 from thinwire.codecs.base import Codec, Lengths, row_seeds, row_sizes, unfit_value
 from thinwire.native import planes
 from thinwire.native.delta_reference import StorageFormat
-from thinwire.utils.compatibility import renamed
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import register
 
@@ -247,7 +246,6 @@ class Integer(Codec):
             offset += rows * width
         return views
 
-    @renamed(keeping="ref_format")
     def encode_change(
         self,
         x: Tensor,
@@ -281,7 +279,6 @@ class Integer(Codec):
             raise unfit_value(x, self, lengths, rows, -1 - bad_index)
         return payload, [(change, value) for change, value in energies.tolist()]
 
-    @renamed(keeping="ref_format")
     def decode_change(
         self,
         payload: Tensor,

@@ -24,8 +24,6 @@ _HOMES = lazy_imports.read_homes(__file__)
 
 if not TYPE_CHECKING:  # it would make every unknown name pass
     __all__ = sorted(_HOMES)  # noqa: PLE0605
-    # Programs import these from here too.
-    _HOMES |= dict.fromkeys(("OneBitAdam", "QuantizedAdam"), "thinwire.optim")
 
     def __getattr__(name: str) -> Any:
         """Import a name when it is first used: DDP and FSDP take a second that codecs can do

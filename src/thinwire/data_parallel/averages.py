@@ -11,7 +11,7 @@ from torch import Tensor
 
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers
-from thinwire.utils.compatibility import Internal
+from thinwire.utils.internal import Internal
 
 
 class Replicating(ABC):

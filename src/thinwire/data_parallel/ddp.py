@@ -28,8 +28,8 @@ from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
 from thinwire.data_parallel.reducer import DEFAULT, check_seed, flat, make_peers, put_into, to_model
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.network import Transport
-from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.devices import refuse_graph_capture
+from thinwire.utils.internal import Internal, internal
 
 
 class CompressedDDP(Averages):

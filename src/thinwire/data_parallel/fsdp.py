@@ -29,9 +29,9 @@ from thinwire.data_parallel.reducer import DEFAULT, check_seed, make_peers
 from thinwire.data_parallel.shards import Shards
 from thinwire.network import Transport
 from thinwire.utils._torch_internals import replace_fsdp_all_reduce
-from thinwire.utils.compatibility import Internal, internal, renamed
 from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import SpecError
+from thinwire.utils.internal import Internal, internal
 
 
 class CompressedFSDP:
@@ -59,7 +59,6 @@ class CompressedFSDP:
     def skipped(self) -> bool:
         return not self._finite
 
-    @renamed(what="message")
     def seed(self, message: int) -> int:
         """Return the seed for rounding one message."""
         return make_seed(self._seed, self._calls, self.peers.rank, message)

@@ -50,9 +50,9 @@ from thinwire.data_parallel.reducer import (
 from thinwire.data_parallel.synchronize import average_buffers, broadcast, say_broadcast
 from thinwire.network import Transport
 from thinwire.utils.background import Background
-from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import SpecError
+from thinwire.utils.internal import Internal, internal
 
 _END_S = 2.0  # for an exchange in the background, once the run ends
 

@@ -22,9 +22,9 @@ from thinwire.data_parallel.synchronize import begin_alike, find_module, local
 from thinwire.network import Transport, TransportError
 from thinwire.network.gloo_group import MissingRankError
 from thinwire.network.tls.group import make_transport
-from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import LinkError
+from thinwire.utils.internal import Internal, internal
 
 #: For gradients. No error feedback: the errors that it returns later would inflate Adam's variance.
 DEFAULT = "int4:symmetric,round=stochastic"

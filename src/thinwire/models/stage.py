@@ -35,7 +35,7 @@ from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.request import row_lengths
 from thinwire.pipeline.router_loss import Routers
 from thinwire.utils import devices
-from thinwire.utils.compatibility import Internal, internal, renamed
+from thinwire.utils.internal import Internal, internal
 
 
 class Part(NamedTuple):
@@ -114,7 +114,6 @@ class ModelStage(nn.Module):
     meta_stages: Internal[Sequence[ModelStage]]  # all stages, on the meta device
     model_config: Internal[Any]  # of the transformers library, if the model has one
 
-    @renamed(_prefix_rows="prefix_rows")
     def forward(
         self,
         *inputs: Tensor,

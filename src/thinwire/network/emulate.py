@@ -21,7 +21,7 @@ import threading
 import time
 
 from thinwire.network.transport import Handle, Message, Transport, TransportError
-from thinwire.utils.compatibility import internal
+from thinwire.utils.internal import internal
 
 _STAMP = struct.Struct("<q")  # start of the transmission, ns of the monotonic clock
 

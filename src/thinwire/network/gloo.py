@@ -24,7 +24,7 @@ import torch.distributed as dist
 
 from thinwire.network.gloo_group import MIN_TIMEOUT, make_group, wait_for_work, wrap_errors
 from thinwire.network.transport import FOREVER, Handle, Message, Transport, TransportError
-from thinwire.utils.compatibility import internal
+from thinwire.utils.internal import internal
 
 _LENGTH = struct.Struct("<Q")
 #: gloo announces each message with a header of 48 bytes, and sends another before its data. Posting

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 import torch
 
-from thinwire.utils.compatibility import Internal, internal
+from thinwire.utils.internal import Internal, internal
 
 Parts = Sequence[memoryview | bytes | bytearray]
 #: The timeout of a thread that waits for as long as a connection lasts, in seconds.

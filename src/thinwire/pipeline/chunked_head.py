@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from thinwire.utils.compatibility import Internal
+from thinwire.utils.internal import Internal
 
 LOGITS_A_CHUNK = 1 << 25  # 134 MB in float32; 220 positions with Qwen's vocabulary
 _STATISTICS = 3  # the number of tensors in ``TokenScores.statistics``

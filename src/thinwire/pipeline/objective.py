@@ -12,7 +12,7 @@ from torch import Tensor
 
 from thinwire.pipeline.chunked_head import ChunkedHead, TokenScores
 from thinwire.utils import devices
-from thinwire.utils.compatibility import Internal, internal
+from thinwire.utils.internal import Internal, internal
 
 _LOG = logging.getLogger(__name__)
 #: The numerator and the denominator of each metric. Both add up over micro-batches and replicas.

@@ -69,8 +69,8 @@ from thinwire.pipeline.tied_rows import TiedRows, share_rows
 from thinwire.pipeline.torch_internals import replace_loss
 from thinwire.schemes import Scheme
 from thinwire.utils import devices
-from thinwire.utils.compatibility import Internal, internal, renamed_members
 from thinwire.utils.errors import LinkError, NonFiniteError
+from thinwire.utils.internal import Internal, internal
 from thinwire.utils.training_modes import keep_training_modes
 
 _DRAIN_SECONDS = 1.0
@@ -102,7 +102,6 @@ class _Fault(NamedTuple):
     rows: list[int]
 
 
-@renamed_members(takes="required_context")
 class Pipeline:
     """Runs the pipeline-parallel stages of one rank, connected to other ranks by compressed links.
 

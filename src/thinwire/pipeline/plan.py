@@ -11,8 +11,8 @@ from thinwire.codecs.topk import TopK
 from thinwire.data_parallel.exchanges import Exchange, exchange
 from thinwire.schemes import Scheme, scheme
 from thinwire.schemes.base import STEADY_VISIT
-from thinwire.utils.compatibility import internal, renamed
 from thinwire.utils.errors import SpecError
+from thinwire.utils.internal import internal
 
 _LOG = logging.getLogger(__name__)
 OFF = "off"
@@ -32,7 +32,6 @@ def exact_or(link: str, otherwise: str) -> str:
     return link if link.removesuffix(":zstd") in _EXACT else otherwise
 
 
-@renamed(resting="has_frozen_stages")
 def default_forward(epochs: float, *, has_frozen_stages: bool = False, tokens: bool = False) -> str:
     """Return the default scheme for the activations of a training run.
 

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from thinwire.pipeline.objective import MetricTotals, divide_metric_totals
-from thinwire.utils.compatibility import Internal
+from thinwire.utils.internal import Internal
 
 
 @dataclasses.dataclass(frozen=True)

@@ -30,7 +30,7 @@ from thinwire.pipeline.torch_internals import (
 )
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import get_view_base
-from thinwire.utils.compatibility import Internal
+from thinwire.utils.internal import Internal
 
 if TYPE_CHECKING:
     from thinwire.pipeline.tied_rows import TiedRows

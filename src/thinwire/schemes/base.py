@@ -29,8 +29,8 @@ from thinwire.frame import Kind, Section
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.schemes.prediction import Expectations
 from thinwire.store.references import ReferenceStore
-from thinwire.utils.compatibility import Internal, internal, renamed_members
 from thinwire.utils.errors import FrameError, SpecError
+from thinwire.utils.internal import Internal, internal
 from thinwire.utils.spec import Named
 
 NO_CONTEXT: Mapping[str, Tensor] = MappingProxyType({})
@@ -155,7 +155,6 @@ class FastMessage(ABC):
         """Decode into ``y``; False, with all state unchanged, if the payload is invalid."""
 
 
-@renamed_members(succeed="inherit_state", foresee="prepare_fast_path")
 class End(ABC):  # noqa: B024  its two roles are abstract
     """Base class of ``Sender`` and ``Receiver``: the state of one tensor at one end of a link.
 
@@ -403,7 +402,6 @@ class Keyed(NamedTuple):
 STEADY_VISIT = 2
 
 
-@renamed_members(takes="required_context", tells="provides_activations")
 @dataclasses.dataclass(frozen=True)
 class Scheme(Named):
     """Base class of schemes, which decide what part of a tensor goes through a codec.

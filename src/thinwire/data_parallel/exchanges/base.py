@@ -24,8 +24,8 @@ from torch import Tensor
 from thinwire.codecs import Codec
 from thinwire.data_parallel.exchanges.coding import coded, decoded, summed, with_presence
 from thinwire.data_parallel.exchanges.peers import Peers
-from thinwire.utils.compatibility import internal
 from thinwire.utils.errors import SpecError
+from thinwire.utils.internal import internal
 from thinwire.utils.spec import Named
 
 __all__ = [

@@ -21,8 +21,8 @@ from thinwire.counters import LinkCounters
 from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Transport
 from thinwire.network.transport import ConnectionLost, Handle, TransportError
-from thinwire.utils.compatibility import Internal
 from thinwire.utils.errors import FrameError, LinkError, PeerAborted, find_origin
+from thinwire.utils.internal import Internal
 
 T = TypeVar("T")
 _SETUP = 0

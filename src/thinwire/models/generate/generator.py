@@ -42,9 +42,9 @@ from thinwire.models.generate.texts import OPENING_TOKENS
 from thinwire.models.generate.worker import LogitsProcessor, TextStage, Worker
 from thinwire.network import MemoryTransport, Transport
 from thinwire.network.tls.group import make_transport
-from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import FrameError
+from thinwire.utils.internal import Internal, internal
 
 _Reply = TypeVar("_Reply", Opening, Tokens, Capacity)
 _MAX_COUNT = 1 << 30  # of tokens, which a message can carry

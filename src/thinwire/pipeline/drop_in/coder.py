@@ -34,7 +34,7 @@ from thinwire.pipeline.drop_in.warnings import Warnings
 from thinwire.pipeline.tensors import compute_on_host, is_compressible, is_mask, to_host
 from thinwire.schemes import Value
 from thinwire.schemes.base import RAW
-from thinwire.utils.compatibility import Internal, internal
+from thinwire.utils.internal import Internal, internal
 
 _LACKS_SAMPLES = (
     "%s sends activations in more bits and caches nothing, because it has not seen the model's "

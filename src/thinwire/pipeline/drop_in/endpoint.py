@@ -35,8 +35,8 @@ from thinwire.pipeline.plan import Plan
 from thinwire.pipeline.tensors import compute_on_host
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import get_group_timeout
-from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import LinkError, get_reason
+from thinwire.utils.internal import Internal, internal
 
 #: The version of the messages. Ranks with different ones would wait for each other.
 _PROTOCOL = 3

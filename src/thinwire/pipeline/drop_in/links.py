@@ -25,7 +25,7 @@ from thinwire.pipeline.drop_in.samples import Samples
 from thinwire.pipeline.plan import Plan
 from thinwire.pipeline.references import RAM
 from thinwire.pipeline.tensors import compute_on_host
-from thinwire.utils.compatibility import Internal
+from thinwire.utils.internal import Internal
 
 
 class _Work:

@@ -9,9 +9,8 @@ from typing import Any, ClassVar
 
 from thinwire.counters import Timers
 from thinwire.frame import Direction
-from thinwire.schemes import Receiver, Scheme, Sender, Visit
+from thinwire.schemes import Scheme, Visit
 from thinwire.schemes.prediction import FrozenExpectations
-from thinwire.utils.compatibility import link_names
 
 
 class Coder:
@@ -44,10 +43,7 @@ class Coder:
 
     def make_state(self, scheme: Scheme) -> Any:
         """Return a new sender or receiver of ``scheme``, whichever this end of the link is."""
-        end: object = scheme.sender() if self.role == "sender" else scheme.receiver()
-        if not isinstance(end, Sender | Receiver):  # A plugin may return a proxy.
-            link_names(type(end), Sender)
-        return end
+        return scheme.sender() if self.role == "sender" else scheme.receiver()
 
     def set_scheme(self, scheme: Scheme) -> None:
         """Change the scheme, from the next step on, and keep the references of samples.

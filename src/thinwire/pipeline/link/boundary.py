@@ -27,9 +27,6 @@ class TensorLayout(NamedTuple):
     scheme: Callable[[Scheme], Scheme] | None = None
 
 
-Layout = TensorLayout  # It was released under this name.
-
-
 @dataclasses.dataclass(frozen=True)
 class Boundary:
     """A tensor that crosses an edge, with its shape for one micro-batch at the declared maximum.

@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from thinwire.utils import spec
-from thinwire.utils.compatibility import link_names, renamed_members
 from thinwire.utils.errors import SpecError
 
 Context = Mapping[str, Tensor]
@@ -27,7 +26,6 @@ _VECTORS = (DRIFT, ACTIVATION)
 OFF = "off"
 
 
-@renamed_members(takes="required_context")
 class Source(ABC):
     """Base class of prediction sources, which assign an id to each position of a tensor.
 
@@ -91,7 +89,6 @@ def register_source(name: str) -> Callable[[type[Source]], type[Source]]:
     def add(cls: type[Source]) -> type[Source]:
         if name in (OFF, *_VECTORS):
             raise ValueError(f"{name!r} is the name of a built-in source")
-        link_names(cls, Source)
         names: object = cls.required_context
         if not isinstance(names, tuple) or not all(isinstance(x, str) for x in names):
             raise TypeError(
@@ -104,7 +101,6 @@ def register_source(name: str) -> Callable[[type[Source]], type[Source]]:
     return add
 
 
-@renamed_members(takes="required_context")
 @dataclasses.dataclass(frozen=True)
 class SourceSet:
     """The parsed ``by=`` option of a scheme, which lists the sources that it predicts from."""

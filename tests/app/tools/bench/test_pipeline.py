@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import torch
-from thinwire.units import parse_latency, parse_rate
 
 from tests.forks import descendants, done, has_ended, thinwire
 from thinwire.app.config.config import ConfigError
@@ -22,6 +21,7 @@ from thinwire.app.tools.bench.pipeline.driver import PipelineBenchmark
 from thinwire.app.tools.bench.pipeline.pipeline_command import run
 from thinwire.app.tools.bench.pipeline.plans import list_cases, resolve_traffic
 from thinwire.app.tools.bench.pipeline.workload import Workload
+from thinwire.utils.units import parse_latency, parse_rate
 
 SMALL = ["--compute", "2ms,4ms", "--schedule", "GPipe", "--rounds", "1", "--microbatches", "4"]
 COMMAND = ["bench", "pipeline", *SMALL, "--rate", "20mbit"]

@@ -8,14 +8,13 @@ from typing import Any
 
 import pytest
 import torch
-from thinwire.exchange import Sparse
-from thinwire.exchange.base import Outcome, Steps
 
 import thinwire as tw
 from tests.blocks import PLUGINS
 from thinwire.app.config import plugins
 from thinwire.app.tools.check.suite import examine
 from thinwire.data_parallel.exchanges.peers import Round
+from thinwire.exchange import Outcome, Sparse, Steps
 from thinwire.optim import sgd
 
 pytestmark = pytest.mark.usefixtures("registry")
