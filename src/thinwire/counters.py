@@ -149,9 +149,10 @@ class LinkCounters:
 
     def add(self, state: Mapping[str, Any]) -> None:
         """Add the counts of a saved ``state``."""
+        state = upgrade_counts(state)
         self.rested += state["rested"]
         self.rested_values += state["rested_values"]
-        self.side_values += state.get("side_values", 0)  # Earlier releases had none.
+        self.side_values += state["side_values"]
         for name, sums in state["gained"].items():
             gains = self.gained.setdefault(name, [0.0, 0.0])
             self.gained[name] = [a + b for a, b in zip(gains, sums, strict=True)]
@@ -283,6 +284,11 @@ class Timers:
         for name in values:
             setattr(self, name, 0.0)
         return values
+
+
+def upgrade_counts(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a saved ``LinkCounters.state`` with the count that earlier releases did not keep."""
+    return {"side_values": 0, **state}
 
 
 def link_name(edge: int, direction: str) -> str:

@@ -360,6 +360,7 @@ class Averager:
         """Check ``state`` as ``load_state_dict`` does, and return it in the form that ``adopt``
         takes."""
         self._follow_group()
+        state = _upgrade_state(state, self._members)
         steps = read_count(state, "steps")
         spec = state.get("spec")
         expected = {"steps", "spec"}
@@ -373,8 +374,6 @@ class Averager:
             buckets[bucket] = self._new_bucket(numbers)
             buckets[bucket].load(state)
             expected |= set(buckets[bucket].state())
-        # Released versions stored a number of stages for each tensor, which sidco no longer has.
-        expected |= {f"adaption.{member.name}" for member in self._members}
         unknown = sorted(set(state) - expected)
         if unknown:
             raise ValueError(
@@ -388,6 +387,12 @@ class Averager:
         (self._steps, self._buckets), self._unassigned = prepared, {}
         self._settled = self._steps
         self._bucket_of = {b: tuple(numbers) for b, numbers in enumerate(self.split())}
+
+
+def _upgrade_state(state: Mapping[str, Tensor], members: Sequence[Member]) -> dict[str, Tensor]:
+    """Drop the number of stages that ``sidco`` of earlier releases saved for each tensor."""
+    unused = {f"adaption.{member.name}" for member in members}
+    return {name: x for name, x in state.items() if name not in unused}
 
 
 def _among(chosen: Exchange, peers: Peers) -> Exchange:

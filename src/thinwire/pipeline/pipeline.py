@@ -412,7 +412,7 @@ class Pipeline:
     def restore_links(self, folder: str | Path, saved: Mapping[str, Any]) -> state.Restoration:
         """Do the work of ``restore``, and also return which kinds of state were dropped."""
         with self._failures.broadcast_errors():
-            state.check(saved)
+            saved = state.read(saved)
             self._agreement.step = saved["step"]
             state.restore_counters(self.link_counters(), saved["counters"])
             loaded = [
@@ -421,7 +421,7 @@ class Pipeline:
                 saved["frozen"]["broken"],
                 self._expectations.load(Path(folder), saved["learned"]),
                 self._expectations.digests(),
-                state.load_tied(self._gradients.tied, Path(folder), saved.get("tied")),
+                state.load_tied(self._gradients.tied, Path(folder), saved["tied"]),
             ]
             columns = zip(*self._control.gather_setup(loaded), strict=True)
             ref_errors, input_errors, broken, prediction_errors, digests, tied_errors = columns
@@ -438,7 +438,7 @@ class Pipeline:
                 line = "predictions differ at the two ends of a link: both start from scratch"
                 lines.append(line)
             lines += sorted({reason for reason in tied_errors if reason})
-            lines += self._restore_plugins(Path(folder), saved.get("plugins", []))
+            lines += self._restore_plugins(Path(folder), saved["plugins"])
             are_references_equal = self._references.compare(self._control.gather_setup)
             if not are_references_equal:
                 lines.append("references that differ at the two ends of a link are dropped")

@@ -13,7 +13,7 @@ from typing import Any
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
-from thinwire.counters import SUMS, LinkCounters, Tally, link_name
+from thinwire.counters import SUMS, LinkCounters, Tally, link_name, upgrade_counts
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.references import LinkReferences, name_rows
@@ -46,6 +46,7 @@ def counters(value: Any) -> bool:
     """Check for a result of ``LinkCounters.state``."""
     if not isinstance(value, dict) or not {"edge", "direction", "codec"} <= value.keys():
         return False
+    value = upgrade_counts(value)
     sums = [value.get(name) for name in SUMS]
     kinds = value.get("kinds")
     if not isinstance(kinds, dict):
@@ -58,7 +59,7 @@ def counters(value: Any) -> bool:
         and text(value["codec"])
         and whole(value.get("rested"))
         and whole(value.get("rested_values"))
-        and whole(value.get("side_values", 0))  # Earlier releases had none.
+        and whole(value["side_values"])
         and values_of(_pair)(value.get("gained"))
         and all(map(values_of(whole), tallies))
         and all(tally.keys() <= fields for tally in tallies if tally is not None)
@@ -86,11 +87,17 @@ def fresh(step: int) -> dict[str, Any]:
     return {"step": step, "counters": [], "references": [], "learned": [], "frozen": frozen}
 
 
-def check(saved: Any) -> None:
-    """Raise ValueError if ``saved`` is not a result of ``Pipeline.checkpoint``."""
+def read(saved: Any) -> dict[str, Any]:
+    """Return a result of ``Pipeline.checkpoint`` with all of today's keys.
+
+    Raises:
+        ValueError: If ``saved`` is not such a result.
+    """
     invalid_part = fault(saved, STATE_FORM) if isinstance(saved, Mapping) else "all of it"
     if invalid_part is not None:
         raise ValueError(f"not a pipeline's state: {invalid_part} is not what checkpoint returns")
+    # Earlier releases saved no state of plugins or of tied gradients.
+    return {"plugins": [], "tied": None, **saved}
 
 
 def save_references(references: LinkReferences, folder: Path) -> list[dict[str, Any]]:

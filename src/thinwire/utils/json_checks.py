@@ -37,7 +37,7 @@ def fault(values: Mapping[str, Any], form: Mapping[str, Any]) -> str | None:
 
 @dataclass(frozen=True)
 class Sometimes:
-    """What is not in all that was written, as by earlier versions: where it is, it has a form."""
+    """Marks a key that may be missing. If it is present, its value must pass ``check``."""
 
     check: Any
 

@@ -370,8 +370,8 @@ def _parse_cached(text: str, kind: Literal["optimizer"] | None) -> Any:
 def respell_spec(text: str, read: Callable[[str], object] = parse) -> str:
     """Return a stored spec string in today's canonical spelling, for comparing it with another.
 
-    A user may have typed it otherwise, and another release may have printed it otherwise. A string
-    that ``read`` refuses, such as that of a plugin that is not loaded, is returned unchanged.
+    One meaning has several spellings, since a spec may name its defaults. A string that ``read``
+    refuses, such as that of a plugin that is not loaded, is returned unchanged.
     """
     try:
         return str(read(text))

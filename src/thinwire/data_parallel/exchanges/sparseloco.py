@@ -101,7 +101,10 @@ class _Both(MixedAveraging):
     """The exchanges of matrices and of vectors."""
 
     def load(self, state: Mapping[str, Tensor]) -> None:
-        """Also read earlier versions' states, with zeros for the residuals that they lack.
+        super().load(self._upgrade_state(state))
+
+    def _upgrade_state(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Fill in zeros for the residuals that the states of earlier releases lack.
 
         They have no server residuals, and of a matrix that ends within a chunk only that chunk.
         """
@@ -115,4 +118,4 @@ class _Both(MixedAveraging):
             rest = own[name].numel() % _CHUNK
             if name.startswith("worker.") and rest and state[name].shape == (rest,):
                 filled[name] = torch.nn.functional.pad(state[name], (len(own[name]) - rest, 0))
-        super().load({**state, **filled})
+        return {**state, **filled}

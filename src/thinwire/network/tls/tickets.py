@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from thinwire.network.tls.sockets import Address, Socket, exactly
 
-#: As long as the ticket of earlier releases, so that either side refuses the other at once.
+#: Every version of the protocol begins with 42 bytes, so that it refuses another one at once.
 GREETING = b"thinwire2".ljust(42, b"\0")
 NAME_BYTES = 16
 #: A caller with this name in its ticket wants no link, but is a staying machine that asks for work.

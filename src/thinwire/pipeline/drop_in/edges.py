@@ -27,8 +27,8 @@ from thinwire.utils.errors import FrameError
 _LOG = logging.getLogger(__name__)
 #: Far more than the tensors between a rank's stages and their neighbours.
 _MAX_STREAMS = 1024
-#: The default of the first release, whose references weighted AQ-SGD takes over.
-_UNWEIGHTED_DEFAULT = "delta(entropy:4,first=entropy:6,second=entropy:5,by=mean)"
+#: Weighted AQ-SGD takes over the references of a state that was saved with this scheme.
+_UNWEIGHTED = "delta(entropy:4,first=entropy:6,second=entropy:5,by=mean)"
 #: The direction in which an edge receives, by the one in which it sends.
 _OPPOSITE = {
     Direction.FORWARD: Direction.BACKWARD,
@@ -135,15 +135,14 @@ class Edges:
 
     def load(self, state: tuple[Any, ...]) -> None:
         """Restore a result of ``save``. If that raises an error, nothing has changed."""
-        specs, ram, cuts, ends = state
+        specs, ram, cuts, ends = _upgrade_state(state)
         is_alike = cuts == self._cuts and ram <= self._settings.ram
         streams = []
         dropped = set()
         for is_sender, peer, direction, edge, number, tensors in ends:
             if self.is_off(peer, edge):
                 continue
-            # The first release had one scheme for all edges.
-            spec = specs if isinstance(specs, str) else specs[peer, edge]
+            spec = specs[peer, edge]
             saved = scheme(spec)
             own = self._get_scheme(peer, Stream(Direction.FORWARD, edge))
             if not (is_alike and _can_continue(saved, own)):
@@ -168,7 +167,15 @@ class Edges:
             link.add_stream(number, *loaded)
 
 
+def _upgrade_state(state: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Give each edge its scheme in a state of an earlier release, which has one for all edges."""
+    specs, ram, cuts, ends = state
+    if isinstance(specs, str):
+        specs = {(peer, edge): specs for _, peer, _, edge, _, _ in ends}
+    return specs, ram, cuts, ends
+
+
 def _can_continue(saved: Scheme, own: Scheme) -> bool:
     """Return whether a link takes over the state of a scheme. Weighted AQ-SGD may change bits."""
-    is_related = is_weighted(saved) or saved == scheme(_UNWEIGHTED_DEFAULT)
+    is_related = is_weighted(saved) or saved == scheme(_UNWEIGHTED)
     return saved == own or (is_related and is_weighted(own) and saved.keyed == own.keyed)
