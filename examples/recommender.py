@@ -18,10 +18,10 @@ import pandas
 import torch
 import torch.distributed as dist
 from sklearn.metrics import roc_auc_score
-from thinwire.units import parse_rate
 from torch import Tensor, nn
 
 import thinwire as tw
+from thinwire.units import parse_rate
 
 # only what is known before a flight leaves
 CATEGORIES = ["tailnum", "flight", "dest", "carrier", "origin", "month", "weekday", "hour"]

@@ -8,9 +8,9 @@ thinwire train --plugin examples/plugins/ring.py --parallel.data 4 --gradients '
 import dataclasses
 
 import torch
-from thinwire.exchange import Averaging, Exchange, Outcome, coded, summed, with_presence
 
 import thinwire as tw
+from thinwire.exchange import Averaging, Exchange, Outcome, coded, summed, with_presence
 
 
 @tw.register_exchange("ring")

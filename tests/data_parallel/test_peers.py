@@ -2,10 +2,10 @@
 
 import pytest
 import torch
-from thinwire.exchange import Peers
 
 import thinwire as tw
 from thinwire.app.tools.check.ranks import DEADLINE, together
+from thinwire.exchange import Peers
 from thinwire.network.transport import ConnectionLost, TransportError
 from thinwire.utils.errors import PeerAborted
 

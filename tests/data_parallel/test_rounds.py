@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
-from thinwire.exchange import Peers, coded, decoded
 from torch import Tensor
 
 import thinwire as tw
 from thinwire.app.tools.check.ranks import together
+from thinwire.exchange import Peers, coded, decoded
 
 RAW = tw.codec("raw")
 

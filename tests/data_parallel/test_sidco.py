@@ -2,10 +2,10 @@
 
 import pytest
 import torch
-from thinwire.exchange import exchange
 
 import thinwire as tw
 from thinwire.app.tools.check.ranks import together
+from thinwire.exchange import exchange
 
 #: The shapes of the gradients, and their standard deviations.
 LAYERS = {"large": ((200, 100), 1.0), "small": ((300, 100), 0.05), "bias": ((90,), 4.0)}

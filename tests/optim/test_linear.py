@@ -9,8 +9,8 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.multiclass import OneVsRestClassifier
 from sklearn.preprocessing import scale
 from sklearn.utils.estimator_checks import check_estimator
-from thinwire.linear import HALPClassifier, HALPRegressor
 
+from thinwire.linear import HALPClassifier, HALPRegressor
 from thinwire.native import library, linear, linear_kernels
 
 EXACT = {"tol": 1e-11, "max_iter": 3000, "random_state": 0}

@@ -31,7 +31,7 @@ register_adapter(
 
 
 def _make_neox_adapter(model: nn.Module) -> Adapter:
-    head = "lm_head" if hasattr(model, "lm_head") else "embed_out"  # of older releases
+    head = "lm_head" if hasattr(model, "lm_head") else "embed_out"  # in older transformers
     return Transformer(
         "gpt_neox.layers",
         first=("gpt_neox.embed_in", "gpt_neox.emb_dropout"),

@@ -182,7 +182,7 @@ def _decode_fp8(weight: Tensor, scales: Tensor, block: Any) -> Tensor:
     """Dequantize a matrix, or a stack of them, that has one scale for each block."""
     try:
         from transformers.integrations.finegrained_fp8 import Fp8Dequantize
-    except ImportError as error:  # older releases import Triton
+    except ImportError as error:  # Older releases of transformers import Triton.
         raise ValueError(f"{error}; pip install -U transformers") from None
 
     if not (weight.is_floating_point() and scales.is_floating_point()):

@@ -132,7 +132,8 @@ def test_a_file_that_was_corrected_can_be_loaded(tmp_path: Path) -> None:
 def in_a_new_process(path: Path, then: str) -> str:
     """What is printed after the file was loaded where nothing else had been imported."""
     code = (
-        "import sys\nfrom pathlib import Path\nfrom thinwire import plugins\nfound = None\n"
+        "import sys\nfrom pathlib import Path\nfrom thinwire.app.config import plugins\n"
+        "found = None\n"
         f"try:\n    found = plugins.load(Path({str(path)!r}))\nexcept plugins.PluginError:\n"
         f"    pass\n{then}"
     )
@@ -277,7 +278,7 @@ def test_what_a_source_takes_is_a_tuple_of_names(
     file = tmp_path / "pair.py"
     file.write_text(
         "import thinwire as tw\n"
-        f"@tw.register_source('pair')\nclass Pair(tw.Source):\n    takes = {takes}\n"
+        f"@tw.register_source('pair')\nclass Pair(tw.Source):\n    required_context = {takes}\n"
         "    def ids(self, context, rows, positions):\n        return context['token']\n"
     )
     with pytest.raises(

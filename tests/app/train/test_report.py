@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 from rich.console import Console
-from thinwire.exchange import exchange
 
 from thinwire.app.config.config import Config, ConfigError, LinkConfig, PipelineConfig, PlanConfig
 from thinwire.app.planning.resolve import consistency
@@ -27,6 +26,7 @@ from thinwire.app.train.report.step_costs import (
 from thinwire.app.train.report.summary import cpu_costs_per_step
 from thinwire.app.train.report.traffic import sum_traffic
 from thinwire.counters import LinkCounters
+from thinwire.exchange import exchange
 from thinwire.utils.console.screen import LiveLine
 from thinwire.utils.disk import write_json
 
