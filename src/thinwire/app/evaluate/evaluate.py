@@ -47,8 +47,7 @@ from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.build import Run, build_run
 from thinwire.app.train.checkpoint import base_model
 from thinwire.app.train.checkpoint.earlier_samples import load_scored_data, replace_data
-from thinwire.app.train.checkpoint.loading import first_replica_shards, load_weights
-from thinwire.app.train.checkpoint.resume import read_saved_config
+from thinwire.app.train.checkpoint.loading import load_predictors, load_weights
 from thinwire.app.train.checkpoint.run_data import describe_data_change, has_outlived_files
 from thinwire.app.train.evaluation import evaluate, try_float16
 from thinwire.app.train.first_weights import load_initial_adapter
@@ -373,7 +372,7 @@ class _Scorer:
             load_initial_adapter(run)
         if request.statistics is not None:
             _load_batch_norm_stats(run, Path(request.statistics))
-        for line in _load_predictors(run, self.run_folder, self.latest) if self.latest else ():
+        for line in load_predictors(run, self.latest) if self.latest else ():
             self.notes.append(f"note: {line}")
         if is_first:
             self.generated = self._generate(run, samples)
@@ -673,22 +672,6 @@ def _replace_codec(trained: PlanConfig, codec: str) -> PlanConfig:
     if scheme.shared_mask is not None:
         raise ConfigError(f"--codec {codec}: only gradients take their mask from activations")
     return PlanConfig(str(scheme.stateless()), "raw")
-
-
-def _load_predictors(run: Run, run_folder: RunFolder, latest: LatestCheckpoint) -> list[str]:
-    """Load the links' predictors, if any, and return notes on links without one (collective)."""
-    scheme = tw.scheme(run.config.plan.forward)
-    if scheme == scheme.stateless():
-        return []
-    cut = run.task.partition_key(run.config)
-    states = {
-        shard.folder: shard.manifest["pipeline"]
-        for shard in first_replica_shards(latest).values()
-        if run.task.partition_key(read_saved_config(shard.manifest, run_folder.folder, run.config))
-        == cut
-    }
-    lines = run.pipeline.expect(states)
-    return [f"{line}, so a score with compression may differ from the run's" for line in lines]
 
 
 def _recalibrate_norms(

@@ -74,9 +74,9 @@ def test_a_score_without_a_digest_is_read_with_an_empty_one(tmp_path):
     assert (score.value, score.digest, is_intact) == (0.9, "", True)
 
 
-def test_only_a_rank_without_a_dtype_gets_one():
-    ranks = summaries.add_rank_dtypes([{"device": "cuda:0"}, {"dtype": "float16"}])
-    assert ranks == [{"device": "cuda:0", "dtype": "an unknown dtype"}, {"dtype": "float16"}]
+def test_only_a_link_without_side_values_gets_none():
+    summary = summaries.add_side_values({"links": [{"values": 8}, {"side_values": 2}]})
+    assert summary["links"] == [{"values": 8, "side_values": 0}, {"side_values": 2}]
 
 
 def test_a_doctor_s_report_without_pings_leaves_no_latency_at_zero(tmp_path):

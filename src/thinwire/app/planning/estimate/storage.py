@@ -401,7 +401,7 @@ def full_cache_warning(summary: Mapping[str, Any]) -> str | None:
     shares = []
     for link in summary["links"]:
         if has_references(plan[link["direction"]]) and "value" in link["kinds"]:
-            side = link.get("side_values", 0)  # These are always sent as values.
+            side = link["side_values"]  # These are always sent as values.
             shares.append((link["kinds"]["value"]["values"] - side) / (link["values"] - side))
     if not any(shares):
         return None

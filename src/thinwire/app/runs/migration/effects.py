@@ -19,7 +19,7 @@ def list_model_effects(
     quantization = model_config.get("quantization_config") or {}
     is_mxfp4 = quantization.get("quant_method") == "mxfp4"
     if 2 < number <= 7 and is_mxfp4 and settings.get("model.dtype") in QUANTIZED:
-        effects.append("the experts have their published values, and are not quantized again")
+        effects.append("the experts keep their published values instead of being quantized")
     return effects
 
 
@@ -34,8 +34,10 @@ def list_training_effects(
         effects.append("packed texts no longer attend to each other")
     if number <= 2 and kind == "causal-lm" and text_config.get("router_aux_loss_coef"):
         effects.append("the routers' load-balancing loss is added")
-    if number <= 2 and kind == "classifier" and text_config.get("pad_token_id") is None:
+    if number <= 2 and kind == "classifier" and text_config.get("pad_token_id") in (None, -1):
         effects.append("the model has a padding token, by which it finds the end of a text")
-    if number <= 9 and model_config:
-        effects.append("losses may differ by rounding")
+    if number <= 9:
+        effects.append("it trains by today's rules, so later losses may differ from its release's")
+    else:
+        effects.append("its model and its loss are unchanged")
     return effects

@@ -162,11 +162,8 @@ def _keep_earlier(folder: Path, name: str) -> None:
 def _describe_migration(folder: Path, number: int, settings: Settings) -> str:
     facts = number, settings, _read_model_config(folder)
     changes = [*effects.list_model_effects(*facts), *effects.list_training_effects(*facts)]
-    summary = listed(changes) if changes else "its model and its loss are unchanged"
-    return (
-        f"migrated from format {number} to {FORMAT}: {summary}; the earlier files stay in "
-        f"{folder / EARLIER} until the next checkpoint"
-    )
+    changes.append(f"the earlier files stay in {folder / EARLIER} until the next checkpoint")
+    return f"migrated from format {number} to {FORMAT}; {'; '.join(changes)}"
 
 
 def note_model_effects(folder: Path) -> None:

@@ -21,7 +21,7 @@ def complete_summary(summary: Any) -> Any:
     if not isinstance(summary, dict):  # The callers name such a file in their own words.
         return summary
     try:
-        for step in (add_traffic, add_prefix_saving, add_validation):
+        for step in (add_traffic, add_prefix_saving, add_side_values, add_validation):
             summary = step(summary)
     except (LookupError, TypeError):
         raise ValueError("the summary is damaged") from None
@@ -60,6 +60,13 @@ def add_prefix_saving(summary: dict[str, Any]) -> dict[str, Any]:
     if "prefix_saving" in summary or "links" not in summary:
         return summary
     return summary | {"prefix_saving": 0.0}
+
+
+def add_side_values(summary: dict[str, Any]) -> dict[str, Any]:
+    """Add that no link has carried tensors beside its activation, which early ones could not."""
+    if "links" not in summary:
+        return summary
+    return summary | {"links": [{"side_values": 0, **link} for link in summary["links"]]}
 
 
 def add_validation(summary: dict[str, Any]) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire import ranks
 from thinwire.app.runs.checkpoint.latest import find_checkpoint
 from thinwire.app.runs.run_folder import RunFolder
-from thinwire.app.train.checkpoint.loading import load_weights
+from thinwire.app.train.checkpoint.loading import load_predictors, load_weights
 from thinwire.app.train.evaluation import evaluate
 
 if TYPE_CHECKING:
@@ -34,7 +34,8 @@ def score_best_again(
     if checkpoint is None or checkpoint.key.step != step:
         return {}, forgotten
     load_weights(run, checkpoint)
-    run.replicas.reset_exchange(step)  # Local steps would else average with the last model.
+    load_predictors(run, checkpoint)
+    run.replicas.reset_exchange(step)  # Local steps would else return to the first weights.
     loss = ranks.gather_json(evaluate(run, run.samples.validation, codec=True).loss)[0]
     if not math.isfinite(loss):
         return {}, forgotten

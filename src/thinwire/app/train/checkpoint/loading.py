@@ -1,16 +1,20 @@
-"""Loads weights and optimizer state by name, from shards that may be on any machine."""
+"""Loads weights, optimizer state and predictors from shards that may be on any machine."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import torch
 from safetensors import SafetensorError
 
+import thinwire as tw
 from thinwire import ranks
+from thinwire.app.config import by_name
 from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.planning.resolve.replication import expand_local_steps
 from thinwire.app.runs import migration
 from thinwire.app.runs.checkpoint import checkpoint_part, weights
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
@@ -25,6 +29,32 @@ def load_weights(run: Run, checkpoint: LatestCheckpoint) -> None:
     """Load this rank's weights and optimizer state from the first replica's shards (collective)."""
     shards = first_replica_shards(checkpoint)
     run.load_state(fetch_entries(run.config, run.named_tensors(), shards, run.place.rank))
+
+
+def load_predictors(run: Run, checkpoint: LatestCheckpoint) -> list[str]:
+    """Load the links' predictors, if any, and return notes on links without one (collective)."""
+    scheme = tw.scheme(run.config.plan.forward)
+    if scheme == scheme.stateless():
+        return []
+    cut = run.task.partition_key(run.config)
+    states = {}
+    for shard in first_replica_shards(checkpoint).values():
+        saved_config = read_saved_config(shard.manifest, shard.folder, run.config)
+        if run.task.partition_key(saved_config) == cut:
+            states[shard.folder] = shard.manifest["pipeline"]
+    lines = run.pipeline.expect(states)
+    return [f"{line}, so a score with compression may differ from the run's" for line in lines]
+
+
+def read_saved_config(manifest: Mapping[str, Any], folder: Path, present: Config) -> Config:
+    """Return the settings with which a shard was written, to compare with the ``present`` ones."""
+    family = migration.read_family(present)
+    config = by_name.build(migration.read_saved_settings(manifest, folder, family))
+    # Local steps have two spellings. If the exchange was a plugin's that is gone, the run has been
+    # given another one, and the comparison of the two resets its state.
+    with contextlib.suppress(ConfigError):
+        config = expand_local_steps(config)
+    return config
 
 
 def first_replica_shards(checkpoint: LatestCheckpoint) -> dict[int, checkpoint_part.Shard]:

@@ -7,7 +7,6 @@ has them, and the references of the links are dropped.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -22,13 +21,11 @@ from rich.console import Console
 from safetensors.torch import load_file
 
 from thinwire import ranks
-from thinwire.app.config import by_name
 from thinwire.app.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.app.config.plans import build_plan
 from thinwire.app.planning.estimate import storage
 from thinwire.app.planning.resolve import resuming
 from thinwire.app.planning.resolve.budgets import add_bits
-from thinwire.app.planning.resolve.replication import expand_local_steps
 from thinwire.app.runs import migration, stored_settings
 from thinwire.app.runs.checkpoint import checkpoint_part, weights
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
@@ -41,7 +38,11 @@ from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.train.checkpoint.best_model import score_best_again
 from thinwire.app.train.checkpoint.checkpoints import PROGRESS_FILE
-from thinwire.app.train.checkpoint.loading import load_weights, reraise_as_damaged
+from thinwire.app.train.checkpoint.loading import (
+    load_weights,
+    read_saved_config,
+    reraise_as_damaged,
+)
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.pipeline.state import fresh
 from thinwire.utils.console.errors import RunCompleteError
@@ -130,37 +131,24 @@ def _restore(
 ) -> tuple[ResumedProgress, list[str]]:
     """Restore as much as still fits the run, and return its progress and notes (collective)."""
     has_same_samples = _has_same_samples(run, metadata)
-    is_alike = checkpoint.has_same_layout and _can_use_own_shards(before, run.config)
-    if is_alike and _has_own_tensors(run, checkpoint):
-        restore = functools.partial(
-            _restore_own_shard, run, run_folder, checkpoint, before, has_same_samples
-        )
-    else:
-        restore = functools.partial(_restore_by_name, run, run_folder, checkpoint, metadata)
-    progress, lines = restore()
-    if not has_same_samples:
-        lines = [_describe_migration(run, metadata, progress.step)]
-
     # Later validations are compared with that of the best model, so it needs today's loss too.
-    best = metadata["journal"].get("best")
+    best = metadata["journal"].get("best", {})
+    best_lines = []
     if best and (migration.has_other_rules(metadata) or not has_same_samples):
         best, line = score_best_again(run, run_folder, best)
-        lines.append(line)
-        progress, _ = restore()  # The best model has taken the place of the last.
+        best_lines.append(line)
+
+    is_alike = checkpoint.has_same_layout and _can_use_own_shards(before, run.config)
+    if is_alike and _has_own_tensors(run, checkpoint):
+        progress, lines = _restore_own_shard(run, run_folder, checkpoint, before, has_same_samples)
+    else:
+        progress, lines = _restore_by_name(run, run_folder, checkpoint, metadata)
+    if not has_same_samples:
+        lines = [_describe_migration(run, metadata, progress.step)]
+    if best_lines:
         state = {**(progress.journal_state or {}), "best": best}
         progress = dataclasses.replace(progress, journal_state=state)
-    return progress, lines
-
-
-def read_saved_config(manifest: Mapping[str, Any], folder: Path, present: Config) -> Config:
-    """Return the settings with which a shard was written, to compare with the ``present`` ones."""
-    family = migration.read_family(present)
-    config = by_name.build(migration.read_saved_settings(manifest, folder, family))
-    # Local steps have two spellings. If the exchange was a plugin's that is gone, the run has been
-    # given another one, and the comparison of the two resets its state.
-    with contextlib.suppress(ConfigError):
-        config = expand_local_steps(config)
-    return config
+    return progress, lines + best_lines
 
 
 def _has_same_samples(run: Run, metadata: Mapping[str, Any]) -> bool:
@@ -314,8 +302,7 @@ def _restore_own_shard(
     _copy_references(shard.folder.parent, rank_folder)
     links = shard.manifest["pipeline"]
     if not has_same_samples:
-        links = links | {"references": []}
-        links.pop("plugins", None)
+        links = links | {"references": [], "plugins": []}
     if old_config.train.precision != run.config.train.precision or not has_same_samples:
         # Frozen stages run again, or the links would keep their outputs in the old precision.
         links = links | {"frozen": links["frozen"] | {"inputs": 0}}
