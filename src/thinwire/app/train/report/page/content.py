@@ -49,7 +49,7 @@ class Runs:
         runs = (run for parent in self._folders for run in self._find_runs(parent))
         folders = [*dict.fromkeys(run.absolute() for run in runs)]
         common = os.path.commonpath([folder.parent for folder in folders])
-        pages = [
+        pages: list[dict[str, Any]] = [
             self._read_run(folder) | {"name": str(folder.relative_to(common))} for folder in folders
         ]
         pages.sort(key=lambda page: page["started"])
