@@ -9,12 +9,13 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.planning.resolve.choosing import choose_defaults
 from thinwire.app.tasks.gpt import text as data
+from thinwire.pipeline import plan
 
 TEXT = data.Text(bytes(16 * 16 * 4), bytes(1024), "0" * 64, "a text")
 #: A step's activations are few beside the matrix that both ends share.
 TIED = ("--model.tied", "--model.context=16", "--train.batch=8", "--model.dim=512", "--quick")
 #: A named exchange sums its whole gradient.
-SHORT = (*TIED, "--plan.tied=ef(int4)")
+SHORT = (*TIED, f"--plan.tied={plan.TIED}")
 
 
 def scheduled(*words: str) -> tuple[str, int, str | None]:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 
+from tests.app.tasks.pretrained.test_chats import said
 from tests.models import saved
 from thinwire.app.cli.train import read_arguments
 from thinwire.app.data import large
@@ -72,15 +73,17 @@ def test_texts_that_are_not_joined_are_the_samples_that_they_are_in_memory(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, held = tmp_path / "a.jsonl", tmp_path / "held.jsonl"
-    texts(path, 100)
-    texts(held, 10, seed=6)
-    words = ["--data.validation", str(held), "--model.context=16"]
+    written = {path: texts(path, 100), held: texts(held, 10, seed=6)}
+    words = ["--data.validation", str(held)]
     if kind == "classifier":
         model = saved.encoder(tmp_path / "model")
-        words.append("--model.kind=classifier")
+        words += ["--model.kind=classifier", "--model.context=16"]
     else:
         model = saved.save(tmp_path / "model")
-        words.append("--data.pack=false")
+        words += ["--data.pack=false", "--model.context=32"]
+        for file, lines in written.items():
+            chats = (said(line[:20], line[20:40] or "red") for line in lines)
+            file.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
     small = given(model, path, *words)[1]
     monkeypatch.setattr(large, "LARGE", 0)
     stored = given(model, path, *words)[1]

@@ -151,7 +151,7 @@ def _list_named(
         if path is None:
             continue
         is_sent = setting.partition(".")[0] in (*sent, "script", "plugin")
-        for number, entry in _numbered_entries(setting, path, config):
+        for number, entry in _numbered_entries(setting, path):
             files = Entry(config.model.source) if setting == "model.path" else entry
             listed, sent_split = _list_entry_files(setting, files, is_sent, read or [], screen)
             text = use_slashes(entry.place)
@@ -172,7 +172,7 @@ def _list_named(
     return sources
 
 
-def _numbered_entries(setting: str, path: str, config: Config) -> list[tuple[int | None, Entry]]:
+def _numbered_entries(setting: str, path: str) -> list[tuple[int | None, Entry]]:
     """Return the entries of a data path with splits or ids, or else the path without a number."""
     if setting.startswith("data."):
         parsed = parse_path(path)
