@@ -67,7 +67,9 @@ def hash_samples(batch):
     """Yield a digest of each sample's tokens and targets. Padding does not count."""
     for inputs, target in zip(batch.inputs, batch.target, strict=True):
         trained = torch.nonzero(target != IGNORED)
-        if len(trained):
+        if target.dim() == 0:  # the class of a text
+            yield state.hash_bytes(json.dumps([inputs.tolist(), target.item()]).encode())
+        elif len(trained):
             end = int(trained[:, 0].max()) + 1
             tokens = [inputs[:end].tolist(), target[:end].tolist()]
             yield state.hash_bytes(json.dumps(tokens).encode())

@@ -34,7 +34,7 @@ FINE_CODECS = 5e-4
 ENTROPY_CODECS = 2e-3  # They send activations in three or four bits, and gradients in two.
 COARSE_CODECS = 3e-2  # They send changes of activations in less than two bits.
 #: These releases have stored no run with coarse codecs.
-WITHOUT_COARSE_CODECS = {"69e97e5", "126108d", "a89ab461"}
+WITHOUT_COARSE_CODECS = {"69e97e5", "126108d", "a89ab461", "126108d-models", "3cc7fdf6-models"}
 
 
 def choose_tolerance(manifest):
@@ -109,6 +109,10 @@ def test_a_stored_run_resumes(release, case, pool, tmp_path):
         return
     assert MIGRATION not in shown, shown
     assert not re.search("resume: .*(reset|dropped|from scratch)", shown), shown
+    if release.endswith("-models"):  # Their releases have not completed them.
+        assert set(list_unrestored(resumed)) <= {"progress/rng.cpu"}
+        assert all(map(math.isfinite, resumed.losses))
+        return
     assert find_differences(resumed, release, case) == {}
     if case.endswith("-prefix"):
         summary = next((tmp_path / case).rglob("summary.json"))
