@@ -21,7 +21,7 @@ from tests.chaos import KEY, Cluster
 from tests.models import saved
 from thinwire.app.config import by_name, plugins
 from thinwire.app.config.config import Config, ConfigError
-from thinwire.app.launch.agent import leftovers, versions
+from thinwire.app.launch.agent import leftovers
 from thinwire.app.launch.job import RunOffer, Source
 from thinwire.models import loading
 from thinwire.models.loading import load_config
@@ -192,12 +192,6 @@ def test_the_printed_line_allows_code_for_a_model_that_names_a_kernel(tmp_path):
 
 
 # Other code of thinwire itself.
-
-
-def test_a_machine_of_protocol_3_reads_that_the_starter_is_newer(run):
-    greeting = versions.describe_self(run.own.environment)
-    # Such a machine shows only this entry, after its own version.
-    assert greeting["versions"]["thinwire"] == f"the newer {greeting['releases']['thinwire']}"
 
 
 def test_a_refusal_is_shown_even_before_the_starting_machine_is_ready(run, capsys):

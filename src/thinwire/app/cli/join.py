@@ -67,7 +67,7 @@ def join(arguments: Sequence[str]) -> int:
     if options.stay:
         return _stay(options, point, texts)
     point.look_up("join")  # which refuses a name that is not known
-    # The staying process of any release marks the jobs that may have no code.
+    # A staying process marks the jobs that may have no code.
     allows_code = not options.no_code if options.job else options.allow_code
     with contextlib.nullcontext() if allows_code else foreign_code.refuse():
         return _join_once(options, point, values, script_args)

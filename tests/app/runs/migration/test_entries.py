@@ -15,7 +15,8 @@ BUDGETS = {
 }
 
 
-def read(folder, **stored):
+def read(folder, loss="all", **stored):
+    (folder / "config.toml").write_text(f'[data]\nloss = "{loss}"\n')
     (folder / "run.json").write_text(json.dumps({"run": "a", **stored}))
     return RunInfo.read(folder)
 
@@ -72,6 +73,12 @@ def test_named_codecs_of_a_measured_run_count_as_given(tmp_path):
     info = read(tmp_path, layout={"settings": settings, "uses_all": True})
     assert (dict(info.given), info.given.arrange) == (settings, "all")
     assert not info.home.processes
+
+
+def test_the_loss_of_completions_counts_as_given(tmp_path):
+    assert dict(read(tmp_path, "completion", layout={"settings": {}}).given) == {
+        "data.loss": "completion"
+    }
 
 
 def test_a_request_is_split_into_the_given_and_the_chosen(tmp_path):

@@ -36,14 +36,11 @@ def get_versions() -> dict[str, str]:
 
 def describe_self(environment: Environment) -> dict[str, Any]:
     """Return the part of a coordinator's greeting that ``compare_greeting`` reads."""
-    versions = get_versions()
     return {
         "host": environment.host,
         "time": environment.read_wall_clock(),
         "code": identify_own(),
-        "releases": versions,
-        # Only protocols up to 7 read this. They show it as it is, so it tells them to update.
-        "versions": versions | {"thinwire": f"the newer {versions['thinwire']}"},
+        "versions": get_versions(),
     }
 
 
@@ -62,7 +59,7 @@ def compare_greeting(
         MismatchError: The two installations can't work together.
     """
     ours = get_versions()
-    theirs = greeting.get("releases", greeting["versions"])
+    theirs = _read_versions(greeting)
     if ours["thinwire"] != theirs["thinwire"]:
         here = ours["thinwire"]
         there = theirs["thinwire"]
@@ -82,6 +79,11 @@ def compare_greeting(
         )
 
 
+def _read_versions(greeting: Mapping[str, Any]) -> Any:
+    """Return the versions in a greeting. That of 530b505b has the plain ones as ``releases``."""
+    return greeting.get("releases", greeting["versions"])
+
+
 def format_other_version(ours: str, theirs: str, host: str) -> str:
     """Return the line for a paired machine, or one under torchrun, that has other code."""
     order = _parse_protocol(ours) - _parse_protocol(theirs)
@@ -96,7 +98,7 @@ def _parse_protocol(version: str) -> int:
 
 def format_older(greeting: Mapping[str, Any]) -> str:
     """Return a clause that names the machine with the older thinwire, if that is known."""
-    theirs = greeting.get("releases", greeting["versions"])["thinwire"]
+    theirs = _read_versions(greeting)["thinwire"]
     order = _PROTOCOL - _parse_protocol(theirs)
     if not order:
         order = _compare_dates(identify_own(), Installation.from_json(greeting["code"]))

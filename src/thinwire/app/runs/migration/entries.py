@@ -16,6 +16,7 @@ from typing import Any
 from thinwire.app.config.choices import Arrangement, Recipe
 from thinwire.app.config.field import Role
 from thinwire.app.config.given import Given
+from thinwire.app.config.spelling import CONFIG_FILE, read_tables
 from thinwire.app.runs.migration.exports import is_early_export
 from thinwire.app.runs.migration.secrets import KEY_FILE
 from thinwire.app.runs.migration.settings import RULES
@@ -110,6 +111,9 @@ def split_layout(entries: Entries, folder: Path) -> Entries:
     if _DEFAULT_BUDGETS.fullmatch(f"{chosen.forward} {chosen.backward}"):
         chosen = chosen.select(~Role.CODECS)
     given = Given(chosen.settings, arrange=arrange).drop(_FILLED_IN)
+    # It decides how a run is asked. Nothing shows that such a run has chosen it by itself.
+    if read_tables(folder / CONFIG_FILE).get("data", {}).get("loss") == "completion":
+        given = Given({**given, "data.loss": "completion"}, arrange=arrange)
     return {"given": dataclasses.asdict(given), "home": dataclasses.asdict(home)}
 
 
