@@ -1,6 +1,5 @@
 """What the commands do and say while they migrate real runs of 126108d."""
 
-import json
 import os
 import re
 import shutil
@@ -9,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests import forks, released
+from tests.released import record_results
 
 pytestmark = pytest.mark.long
 
@@ -25,8 +25,8 @@ def refuse(home, *words):
 
 def test_the_best_model_is_scored_again_on_today_s_samples(home):
     """Its chats are longer than the context, and that release has kept one token more of them."""
-    scores = json.loads(forks.done("eval", "qwen3.5-lora", "--json", cwd=home).stdout)
-    expected = scores["results"][-1]["loss"]
+    scored = forks.done("eval", "qwen3.5-lora", *record_results.SCORE, cwd=home)
+    expected = record_results.read_score(scored.stdout)  # The codec adds 0.002 to it.
     done = forks.done("train", "--resume=qwen3.5-lora", cwd=home)
     match = re.search(r"scored again: its validation loss is (\S+), and was (\S+)", done.stdout)
     assert float(match[1]) == pytest.approx(expected, abs=0.01)
