@@ -6,17 +6,19 @@ reader makes other samples of the files.
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.app.runs.migration.folder import EARLIER, find_earlier_settings, read_earlier_format
 
 if TYPE_CHECKING:
-    from thinwire.app.config.config import DataConfig
+    from thinwire.app.config.config import Config, DataConfig
     from thinwire.app.data.record import Record
+    from thinwire.app.data.records import Records
 
 _CONFIRMED = "data-confirmed"  # among the earlier files
 _MIN_PROMPTS = 10  # From this many on, the pairs of one prompt were held out together.
@@ -43,15 +45,30 @@ def is_vouched_for(folder: Path, paths: Sequence[str]) -> bool:
 
 
 def recall_held_out(
-    folder: Path, data: DataConfig, read_data_sets: Callable[[], Iterable[Sequence[Record]]]
+    folder: Path, config: Config, read_candidates: Callable[[Config], Records | None]
 ) -> list[Record]:
     """Return the records that a run has held out without storing them, by drawing them again.
 
-    ``read_data_sets`` returns the records of each data set from which the run holds some out.
+    The draw depends on their content, so it misses those that today's reader converts otherwise.
+
+    Args:
+        folder: The run's folder.
+        config: Its settings.
+        read_candidates: Returns the records among which a run with some settings draws, as the
+            training split, or None if it draws none.
     """
     if read_earlier_format(folder) > 7:
         return []
-    return [record for records in read_data_sets() for record in draw_held_out(records, data)]
+    dataset = read_candidates(config)
+    if dataset is None:
+        return []
+    if not (config.train.dpo and "prompt" in dataset.columns):
+        return draw_held_out(dataset.train, config.data)
+    # TRL's pairs of texts got no chat template, as they get none under this loss.
+    data = dataclasses.replace(config.data, loss="completion")
+    plain = read_candidates(dataclasses.replace(config.draft(), data=data)) or dataset
+    places = {pair.where for pair in draw_held_out(plain.train, data)}
+    return [pair for pair in dataset.train if pair.where in places]
 
 
 def draw_held_out(records: Sequence[Record], data: DataConfig) -> list[Record]:

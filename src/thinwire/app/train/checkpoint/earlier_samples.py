@@ -10,12 +10,12 @@ import contextlib
 import dataclasses
 import functools
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from thinwire.app.config.config import CAUSAL, KINDS, TEXTS, Config, ConfigError, ResolvedConfig
 from thinwire.app.data.record import RecordList
+from thinwire.app.data.records import Records
 from thinwire.app.data.stored import hash_records
 from thinwire.app.runs import held_out, kept_samples, migration, split_hashes
 from thinwire.app.tasks.base import Data
@@ -106,24 +106,43 @@ def _read_pinned(config: Config, folder: Path, data: Data) -> list[int]:
     try:
         records, _ = held_out.read_records(folder / held_out.HELD_OUT)
     except ConfigError:
-        read = functools.partial(_iter_unsplit_records, config)
-        records = RecordList(migration.recall_held_out(folder, config.data, read))
+        records = _draw_again(config, folder)
     hashes = {*hash_records(records).tolist()}
     present = held_out.parse_records(json.loads(data.held_out or "[]"))
     return sorted(hashes) if hashes != {*hash_records(present).tolist()} else []
 
 
-def _iter_unsplit_records(config: Config) -> Iterator[RecordList]:
-    """Yield each data set of texts from which a run holds out a fraction, once it is in memory."""
+def _draw_again(config: Config, folder: Path) -> RecordList:
+    """Return the held-out texts of a run that has not stored them, as far as they can be found."""
     data = config.data
     if KINDS[config.model.kind] not in TEXTS or data.validation == 0 or kept_samples.is_sent(data):
-        return
-    from thinwire.app.tasks.pretrained.texts import read_records
+        return RecordList()
+    from thinwire.app.tasks.pretrained.documents import split_passages
 
-    for path in data.weights if data.mix else [data.path]:
-        dataset = read_records(replace_data(config, path=path, mix=()))
-        if dataset.validation is None and isinstance(dataset.train, RecordList):
-            yield dataset.train
+    read = functools.partial(_read_candidates, is_mixed=bool(data.mix))
+    if not data.mix:
+        return RecordList(migration.recall_held_out(folder, config, read))
+    held = RecordList()
+    for path in data.weights:
+        held += migration.recall_held_out(folder, replace_data(config, path=path, mix=()), read)
+    return RecordList([*held, *split_passages(held)])  # A mix may hold a text out in passages.
+
+
+def _read_candidates(config: Config, is_mixed: bool) -> Records | None:
+    """Return a data set with the texts among which some are held out, if they are in memory."""
+    from thinwire.app.tasks.pretrained import documents, facts, texts, tokens
+
+    dataset = texts.read_records(config)
+    if dataset.validation is not None or not isinstance(dataset.train, RecordList):
+        return None
+    records = [*dataset.train]
+    if is_mixed and config.data.pack:
+        records = [*documents.split_passages(records)]
+    elif not is_mixed and (config.train.dpo or config.data.long_texts == "drop"):
+        tokenizer = tokens.Tokenizer.from_config(config)
+        limit = facts.load_facts(config).positions
+        records = texts.make_builder(config, tokenizer, dataset, limit, None).drop_long(records)
+    return dataclasses.replace(dataset, train=RecordList(records)) if records else None
 
 
 def _are_inputs_unchanged(config: Config, data: Data, folder: Path) -> bool:
