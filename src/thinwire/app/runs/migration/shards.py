@@ -58,6 +58,11 @@ def has_other_rules(manifest: Mapping[str, Any]) -> bool:
     return get_format(manifest) < 10
 
 
+def has_stored_held_out(manifest: Mapping[str, Any]) -> bool:
+    """Return whether the run that has saved a shard has stored its held-out records."""
+    return get_format(manifest) > 7
+
+
 def read_family(config: Config) -> str:
     """Return the ``model_type`` of a run's causal language model, and "" for any other model."""
     if config.model.kind != "causal-lm":

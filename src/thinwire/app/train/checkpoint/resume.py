@@ -249,9 +249,15 @@ def _describe_migration(run: Run, metadata: Mapping[str, Any], step: int) -> str
         effect += (
             f"; an epoch has {run.steps_per_epoch} steps instead of {metadata['steps_per_epoch']}"
         )
+    kept = "its weights, optimizer, step and held-out records"
+    if metadata["text"] != run.data.sha256 and not migration.has_stored_held_out(metadata):
+        kept = (
+            "its weights, optimizer and step, draws its held-out records again by their content, "
+            "which misses any that are now converted otherwise"
+        )
     return (
         "the samples have changed, since thinwire now reads the same files better. The run keeps "
-        f"its weights, optimizer, step and held-out records, and drops its references; {effect}"
+        f"{kept}, and drops its references; {effect}"
     )
 
 
