@@ -127,6 +127,15 @@ def test_a_stored_file_of_settings_starts_a_run_under_today_s_rules(tmp_path, ca
     assert by_name.build(migration.read_settings_file(run / "config.toml")).model.may_untie_head
 
 
+def test_a_repeated_run_does_not_take_the_places_of_its_original_s_result(tmp_path):
+    run = store(tmp_path / "run")
+    text = 'export_to = "run/adapter"\npush = "me/model"\n'
+    for folder in (run, tmp_path):
+        (folder / "config.toml").write_text(text)
+    assert migration.read_settings_file(run / "config.toml") == {}
+    assert migration.read_settings_file(tmp_path / "config.toml")["push"] == "me/model"
+
+
 def test_the_facts_of_a_model_are_stored_and_sent_with_its_settings(tmp_path):
     run = store(tmp_path / "run")
     migration.migrate_folder(run)

@@ -79,8 +79,10 @@ def read_settings_file(path: Path) -> Settings:
     settings, rules = _parse_settings(spelling.read_tables(path), path)
     if rules is not None and rules < 10:
         notify(f"note: data.rules in {path} has no effect, since a new run follows today's rules")
-    # These describe the model of the stored run, and a new one finds them out itself.
-    return {name: value for name, value in settings.items() if name not in by_name.list_facts()}
+    dropped = by_name.list_facts()  # A new run finds them out itself.
+    if path.name == CONFIG_FILE and path.with_name(RUN_FILE).exists():
+        dropped += ["export_to", "push"]  # An unfinished run has yet to write its own result there.
+    return {name: value for name, value in settings.items() if name not in dropped}
 
 
 def _parse_settings(tables: dict[str, Any], path: Path) -> tuple[Settings, int | None]:
