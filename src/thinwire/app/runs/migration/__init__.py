@@ -41,7 +41,7 @@ from thinwire.app.runs.migration.secrets import has_secrets, is_secret, remove_s
 from thinwire.app.runs.migration.shards import (
     find_renaming,
     has_other_rules,
-    has_stored_held_out,
+    has_recorded_data,
     migrate_manifest,
     read_family,
 )
@@ -56,8 +56,8 @@ __all__ = [
     "has_other_rules",
     "has_outdated_model_files",
     "has_own_model_layout",
+    "has_recorded_data",
     "has_secrets",
-    "has_stored_held_out",
     "is_migrating",
     "is_secret",
     "is_vouched_for",

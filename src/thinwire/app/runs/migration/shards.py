@@ -58,8 +58,8 @@ def has_other_rules(manifest: Mapping[str, Any]) -> bool:
     return get_format(manifest) < 10
 
 
-def has_stored_held_out(manifest: Mapping[str, Any]) -> bool:
-    """Return whether the run that has saved a shard has stored its held-out records."""
+def has_recorded_data(manifest: Mapping[str, Any]) -> bool:
+    """Return whether a shard's run has stored its held-out records and a digest of its files."""
     return get_format(manifest) > 7
 
 

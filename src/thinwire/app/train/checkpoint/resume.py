@@ -249,15 +249,17 @@ def _describe_migration(run: Run, metadata: Mapping[str, Any], step: int) -> str
         effect += (
             f"; an epoch has {run.steps_per_epoch} steps instead of {metadata['steps_per_epoch']}"
         )
+    cause = "since thinwire now reads the same files better"
     kept = "its weights, optimizer, step and held-out records"
-    if metadata["text"] != run.data.sha256 and not migration.has_stored_held_out(metadata):
+    if metadata["text"] != run.data.sha256 and not migration.has_recorded_data(metadata):
+        cause += ", unless you have edited them, which this run can't verify"
         kept = (
             "its weights, optimizer and step, draws its held-out records again by their content, "
             "which misses any that are now converted otherwise"
         )
     return (
-        "the samples have changed, since thinwire now reads the same files better. The run keeps "
-        f"{kept}, and drops its references; {effect}"
+        f"the samples have changed, {cause}. The run keeps {kept}, and drops its references; "
+        f"{effect}"
     )
 
 

@@ -143,16 +143,20 @@ def check_data_unchanged(config: Config, data: Data, folder: Path) -> None:
 def are_files_unchanged(config: Config, folder: Path) -> bool | None:
     """Return whether the data are the files that a run began with, or None if nothing tells."""
     data = config.data
+    is_moved = has_moved(data, folder)
     # Only a migration is a reason for other samples to appear together with another path.
-    if has_moved(data, folder) and not migration.is_migrating(folder):
+    if is_moved and not migration.is_migrating(folder):
         return False
     paths = [*kept_data.stamp_files(data)] if kept_data.are_local(data) else []
     kept = kept_data.read_kept_data(folder)
-    if paths and kept is not None and not has_moved(data, folder):
+    if paths and kept is not None and not is_moved:
         return kept.is_intact() or kept.find_change(data) is None
     recorded = RunInfo.read(folder).files_sha256
     if paths and recorded:
         return recorded == held_out.hash_files(paths)
+    # Files that are still in their place have not moved, so another path names other data.
+    if is_moved and kept_data.stamp_files(StoredRun(folder).read_config().data):
+        return False
     return True if migration.is_vouched_for(folder, paths) else None
 
 
