@@ -12,6 +12,7 @@ import json
 import zlib
 from pathlib import Path
 
+from tests.app.launch.scripted import JOURNAL
 from tests.nights.world import Link
 from thinwire.app.config import by_name
 from thinwire.app.config.choices import compose
@@ -34,7 +35,6 @@ CPU_LAYERS = 3  # that a machine holds without its GPU
 STEPS = 50
 TIMEOUT_S = 60
 _EVERY = 10  # steps between two validations and checkpoints
-_CLOCK = ("step_s", "cpu_s", "compute_s", "codec_s", "wait_s", "link_s", "steps", "tokens")
 LOST = Failure(1, "a message has timed out", consequence=True)
 KILLED = Failure(1, "a rank was ended by SIGKILL", killed=True)
 DEVICE_ERROR = Failure(1, "CUDA error: unspecified launch failure", is_device_error=True)
@@ -341,7 +341,7 @@ class Group:
             "versions": dict.fromkeys(("torch", "python", "thinwire"), ""),
             "pipeline": fresh(0),
             "weights": {"names": ["w"], "numbers": {}},
-            "journal": {"tokens": 0, "loss": None, "clock": dict.fromkeys(_CLOCK, 0), "best": best},
+            "journal": JOURNAL | {"best": best},
             "best_weights": self.best_weights,
         }
 

@@ -360,8 +360,8 @@ class Averager:
         """Check ``state`` as ``load_state_dict`` does, and return it in the form that ``adopt``
         takes."""
         self._follow_group()
-        state = _upgrade_state(state, self._members)
         steps = read_count(state, "steps")
+        state = _upgrade_state(state, self._members)
         spec = state.get("spec")
         expected = {"steps", "spec"}
         if spec is None or spec.dtype != torch.uint8:

@@ -27,7 +27,7 @@ from thinwire.app.runs.checkpoint.latest import find_checkpoint
 from thinwire.app.tasks.batches import epoch_order
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.build import build_run
-from thinwire.app.train.checkpoint.resume import load_weights
+from thinwire.app.train.checkpoint.loading import load_weights
 from thinwire.app.train.place import RankPlace
 
 IMAGES = [
@@ -169,7 +169,7 @@ def by_hand(rank: int, world_size: int, folder: str) -> dict[str, list[float]]:
     visited = run_folder.open_read_only(config, path, 0, 0)
     choice, _ = find_checkpoint(visited, 0, 1, lambda manifest: False)
     assert choice is not None
-    load_weights(made, visited, choice)
+    load_weights(made, choice)
     given: dict[str, list[torch.Tensor]] = {}
     names = {id(t): n for n, t in made.model.named_tensors(made.stages).items()}
     for stage in made.stages:

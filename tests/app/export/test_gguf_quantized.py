@@ -65,6 +65,7 @@ def test_a_value_whose_scale_overflows_is_refused(dtype, value, tmp_path):
 
 
 def test_a_type_may_be_typed_in_upper_case(tmp_path):
+    (tmp_path / "config.toml").touch()
     with mock.patch("thinwire.app.runs.inference_settings.load_to_evaluate"):
         assert "q4_k_m" in parse_export_args([str(tmp_path), "--to=gguf", "--dtype=Q4_K_M"])
 

@@ -211,7 +211,7 @@ def test_a_folder_that_is_no_export_of_the_run_is_never_replaced(run):
 @pytest.mark.parametrize("is_exported", [False, True])
 def test_a_run_of_an_earlier_release_takes_its_adapter_along(is_exported, run):
     facts = json.loads((run / "run.json").read_text())
-    del facts["export_to"], facts["base"]
+    del facts["format"], facts["export_to"], facts["base"]
     (run / "run.json").write_text(json.dumps(facts))
     (run / "adapter/README.md").write_text("# base, trained with thinwire\n")
     if not is_exported:

@@ -42,6 +42,12 @@ NO_PAUSE = {"pipeline.pause_limit": 0}
 ARRANGE = as_json(ArrangeRequest(Given(), Recipe(), Arrangement()))
 _ATTEMPT = "a"  # that has saved all shards
 _CLOCK = ("step_s", "cpu_s", "compute_s", "codec_s", "wait_s", "link_s", "steps", "tokens")
+JOURNAL = {
+    "tokens": 0,
+    "loss": None,
+    "clock": dict.fromkeys(_CLOCK, 0),
+    "health": dict.fromkeys(("applied", "sound", "ceiling", "skipped", "in_a_row"), 0),
+}
 
 
 class Loop(asyncio.AbstractEventLoop):
@@ -313,8 +319,7 @@ def write_shards(folder, step, run="id", ranks=(0, 1), journal=None):
             "versions": software_versions(),
             "pipeline": fresh(step),
             "weights": {"names": [f"w{rank}"], "numbers": {}},
-            "journal": {"tokens": 0, "loss": None, "clock": dict.fromkeys(_CLOCK, 0)}
-            | (journal or {}),
+            "journal": JOURNAL | (journal or {}),
         }
 
     for rank in ranks:

@@ -33,8 +33,9 @@ from thinwire.app.launch.agent import opening
 from thinwire.app.launch.coordinator.phases import Running
 from thinwire.app.planning.arrange.rearranging import make_home, make_request, read_given
 from thinwire.app.planning.resolve.choosing import build_sampler
-from thinwire.app.runs import metrics, migration, run_info
+from thinwire.app.runs import metrics, migration
 from thinwire.app.runs.checkpoint import reachable
+from thinwire.app.runs.migration import run_file
 from thinwire.app.runs.run_info import Owner, Placement, RunInfo
 from thinwire.app.tasks.registry import task_of
 
@@ -232,7 +233,7 @@ def test_a_full_disk_keeps_a_run_paused_that_would_go_on_with_fewer(run, trio, m
     def refuse(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(run_info, "write_json", refuse)
+    monkeypatch.setattr(run_file, "write_json", refuse)
     arrange(run, desk, cloud)
     assert (desk.ending, "No space left" in desk.lines[-1]) == (None, True)
     laptop = run.machine("laptop")

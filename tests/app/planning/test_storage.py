@@ -247,6 +247,7 @@ def summary(**kinds: int):
             {
                 "direction": "forward",
                 "values": sum(kinds.values()),
+                "side_values": 0,
                 "kinds": {kind: {"values": n} for kind, n in kinds.items()},
             }
         ],

@@ -39,9 +39,9 @@ def test_a_machine_that_has_joined_lacks_the_result_and_does_not_resume(run):
     assert not run.is_result_elsewhere
 
 
-def test_the_command_of_a_run_is_recorded_or_else_follows_from_its_key(run):
+def test_the_command_of_a_run_is_recorded_or_else_follows_from_its_meeting(run):
     assert run.command == "train"
-    (run.folder / "key").touch()
+    RunInfo.update(run.folder, meeting={})
     assert run.command == "start"
     RunInfo.update(run.folder, command="finetune")
     assert run.resume_command == f"thinwire finetune --resume {run.folder}"

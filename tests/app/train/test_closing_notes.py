@@ -67,9 +67,12 @@ def test_zstd_is_advised_against_only_if_it_takes_longer_than_it_saves():
     assert zstd_note(1.9) is None
 
 
+TWO_PASSES = {"validation": {"passes": 2, "links": "uncompressed"}}
+
+
 def test_a_loss_over_compressed_links_is_shown_only_where_it_differs():
     summary = {"val_loss": 1.0, "val_loss_codec": 1.5, "test_loss": 2.0, "test_loss_codec": 2.0}
-    assert overview.format_results(summary) == [
+    assert overview.format_results(TWO_PASSES | summary) == [
         "validation loss 1.0000; over compressed links 1.5000",
         "test loss 2.0000",
     ]
@@ -78,7 +81,7 @@ def test_a_loss_over_compressed_links_is_shown_only_where_it_differs():
 def test_a_second_validation_loss_of_the_result_is_explained():
     summary = {"val_loss": 1.0, "val_loss_codec": 1.001, "val_loss_before": 2.0}
     note = "over compressed links, where it is now 1.0010"
-    assert overview.format_results(summary) == [
+    assert overview.format_results(TWO_PASSES | summary) == [
         f"validation loss 1.0000 after training, 2.0000 before ({note})",
     ]
 

@@ -38,10 +38,10 @@ def test_a_key_tells_that_others_could_join(tmp_path):
 
 
 def test_an_export_that_names_no_run_is_the_run_s_own(tmp_path):
-    (tmp_path / "adapter").mkdir()
+    (tmp_path / "export").mkdir()
     assert read(tmp_path).export_to == ""
-    (tmp_path / "adapter/README.md").write_text("An adapter, trained with thinwire")
-    assert read(tmp_path).export_to == "adapter"
+    (tmp_path / "export/README.md").write_text("A model, trained with thinwire")
+    assert read(tmp_path).export_to == "export"
     assert read(tmp_path, export_to=None).export_to is None
 
 

@@ -5,6 +5,7 @@ import copy
 import json
 import math
 import random
+import tomllib
 
 import pytest
 import torch
@@ -190,7 +191,7 @@ def test_an_epoch_has_every_sample_in_as_many_steps_as_trainer_takes(count, shar
 )
 def test_stored_settings_keep_the_kind_of_micro_batches(given, tokens, tmp_path):
     config = by_name.build(given)
-    stored = spelling.from_toml(spelling.to_toml(config), tmp_path)
+    stored = spelling.flatten_tables(tomllib.loads(spelling.to_toml(config)), tmp_path)
     for values in (given, stored, by_name.to_values(config)):
         assert by_name.build(values).pipeline.microbatch_tokens == tokens
 

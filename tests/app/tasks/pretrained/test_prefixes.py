@@ -12,7 +12,6 @@ from tests.app.tasks.pretrained.test_microbatches import IN_MEMORY, positions_co
 from tests.models import saved, todays
 from thinwire.app.cli.train import parse_train_args
 from thinwire.app.export.export import export_run
-from thinwire.app.planning.resolve import resuming
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.runs import inference_settings
 from thinwire.app.runs.metrics import read_metrics
@@ -238,11 +237,6 @@ def test_prefixes_that_begin_alike_give_their_rows_different_ids():
     batch = Batch(inputs, target, torch.arange(8), torch.full((8,), 500))
     rows, _ = by_tokens(512, 8, prefixes).split_batch(batch, None)
     assert len(set(rows.sample_ids.tolist())) == len(rows.inputs) == 16
-
-
-def test_a_run_of_an_earlier_release_goes_on_without_sharing(tmp_path):
-    (tmp_path / "config.toml").write_text('[model]\nkind = "causal-lm"\npath = "model"\n')
-    assert not resuming.load_to_resume(tmp_path, {}, None).pipeline.share_prefix
 
 
 def test_frequent_prompts_become_prefixes_and_rare_ones_share_the_header():

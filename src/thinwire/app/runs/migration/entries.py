@@ -68,8 +68,10 @@ def note_export(entries: Entries, folder: Path) -> Entries:
     """Up to a89ab461, a run forgot the place of its export once it had written that."""
     if "export_to" in entries:
         return {}
-    names = [name for name in ("adapter", "export") if is_early_export(folder / name)]
-    return {"export_to": names[0]} if names else {}
+    tables = read_tables(folder / CONFIG_FILE)
+    name = "adapter" if tables.get("lora", {}).get("rank") else "export"
+    is_done = "export_to" not in tables and is_early_export(folder / name)
+    return {"export_to": name} if is_done else {}
 
 
 def note_files_digest(entries: Entries, folder: Path) -> Entries:
