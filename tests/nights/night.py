@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from tests.nights import ranks
 from tests.nights.ranks import LAYERS, TIMEOUT_S, Group, Workers
 from tests.nights.world import Host, Link, Loop, World
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import by_name
 from thinwire.app.config.choices import Arrangement, Recipe, compose
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import ArrangeRequest
@@ -126,7 +126,7 @@ class Command(Environment):
             return 0
         (folder / "summary.json").unlink(missing_ok=True)
         given = Given() if resume else night.given
-        stored = migration.read_settings_file(folder / spelling.CONFIG_FILE) if resume else {}
+        stored = migration.read_settings(folder) if resume else {}
         nodes = stored.get("machines", len(night.cards))
         arrangement = Arrangement.for_machines(given, nodes)
         job = read_first_request(folder, given, None, nodes) if resume else None

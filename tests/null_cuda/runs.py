@@ -110,4 +110,4 @@ def finetune(folder, cards, options=(), tokens=2000, timeout=900, chats=None, **
         events = [*map(json.loads, (home / "events").read_text().splitlines())]
         estimate = sum(rank["estimate"].values())
         machines.append(Machine(output, events, estimate, rank["device_peak"]))
-    return migration.read_settings_file(run / "config.toml"), machines
+    return migration.read_settings(run), machines

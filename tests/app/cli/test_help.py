@@ -129,7 +129,7 @@ def test_the_defaults_in_the_help_of_finetune_are_those_of_a_run(tmp_path: Path,
     model = saved.save(tmp_path / "model")
     chats = saved.chats(tmp_path / "chats.jsonl")
     done("finetune", model, chats, "--steps", "1", "--out", "run", cwd=tmp_path)
-    used = migration.read_settings_file(tmp_path / "run" / spelling.CONFIG_FILE)
+    used = migration.read_settings(tmp_path / "run")
     text = " ".join(shown("finetune --help-all", capsys).split())
     said = {}
     for entry in by_name.iter_settings():

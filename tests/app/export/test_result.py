@@ -136,7 +136,7 @@ def test_a_run_that_can_pause_waits_for_disk_space_to_export(
     monkeypatch.chdir(run)
     monkeypatch.setattr(finishing, "time", clock)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: full if sum(waits) < full_s else usage)
-    stored = migration.read_settings_file(run / spelling.CONFIG_FILE)
+    stored = migration.read_settings(run)
     config = by_name.build(stored | {"machines": machines, "pipeline.pause_limit": limit_s})
     with contextlib.nullcontext() if is_exported else pytest.raises(ConfigError, match="no room"):
         finishing.export_patiently(config, run)

@@ -30,7 +30,7 @@ def test_the_printed_line_makes_the_planned_run(home):
     assert plan["machines"] == ["this machine", "machine 2"]
     assert shlex.split(plan["command"]) == ["thinwire", "finetune", *words]
     forks.done(*shlex.split(plan["command"])[1:], cwd=home)
-    run = migration.read_settings_file(home / "run" / "config.toml")
+    run = migration.read_settings(home / "run")
     assert run["model.dtype"] == plan["dtype"]
     assert run["lora.targets"] == plan["lora_targets"]
     assert run["train.batch"] == plan["batch"]

@@ -97,10 +97,7 @@ def test_finetune_shows_the_answers_that_peft_gives_with_its_export(more, tmp_pa
         if when == "before":
             model = peft.PeftModel.from_pretrained(model, desk.folder / "run" / "adapter")
     assert examples
-    assert (
-        migration.read_settings_file(desk.folder / "run" / "config.toml")["lora.targets"]
-        == "all-linear"
-    )
+    assert migration.read_settings(desk.folder / "run")["lora.targets"] == "all-linear"
 
 
 @pytest.mark.long

@@ -102,7 +102,7 @@ def assert_peft_reads_the_trained_model(run):
 
 def layout(run):
     """Return the machines, replicas and stages of a run."""
-    settings = migration.read_settings_file(run / "config.toml")
+    settings = migration.read_settings(run)
     return settings["machines"], settings["parallel.data"], settings["pipeline.stages"]
 
 

@@ -173,9 +173,7 @@ def test_a_run_goes_on_when_another_program_takes_memory(tmp_path, nodes):
     assert re.search(r"out of memory.*back to its last checkpoint, with --train.recompute", shown)
     assert tight["val_loss"] == pytest.approx(roomy["val_loss"], abs=1e-4)
     # A resumed run begins with the usual settings.
-    assert not migration.read_settings_file(tmp_path / "tight/first/run/config.toml")[
-        "train.recompute"
-    ]
+    assert not migration.read_settings(tmp_path / "tight/first/run")["train.recompute"]
 
 
 @pytest.mark.long

@@ -124,7 +124,7 @@ def test_a_starter_that_was_killed_before_arranging_arranges_when_it_resumes(tmp
         again = cluster.typed("elsewhere", "finetune", f"--resume={cluster.run}", MEETING[-1])
         cluster.completes(again, cluster.typed("second", "join", f"127.0.0.1:{cluster.port}"))
         assert "arrangement: " in (cluster.run / "details.log").read_text()
-    assert migration.read_settings_file(cluster.run / "config.toml")["parallel.data"] == 2
+    assert migration.read_settings(cluster.run)["parallel.data"] == 2
     assert (cluster.run / "adapter/adapter_model.safetensors").exists()
 
 

@@ -337,7 +337,7 @@ def test_an_arrangement_that_is_refused_at_its_first_start_is_undone(run, trio):
     assert machines[1].heard("arranged")[-1]["settings"]["pipeline.cuts"] == "2,3"
     assert [len(machine.heard("go")) for machine in machines] == [4, 4, 4]
     assert RunInfo.read(run.folder).placement == before
-    assert migration.read_settings_file(run.folder / "config.toml")["machines"] == 3
+    assert migration.read_settings(run.folder)["machines"] == 3
 
 
 @pytest.mark.parametrize("rearranges", [False, True])
@@ -360,7 +360,7 @@ def test_a_resume_that_has_chosen_too_small_a_machine_can_go_on(run, rearranges)
     else:
         assert desk.ending == (2, "error: tiny: it does not fit")
         assert RunInfo.read(run.folder).placement == before
-        assert migration.read_settings_file(run.folder / "config.toml")["machines"] == 2
+        assert migration.read_settings(run.folder)["machines"] == 2
 
 
 def test_a_returning_machine_whose_memory_is_in_use_is_tried_again_later(run, trio):
@@ -428,7 +428,7 @@ def test_three_unlike_gpus_lose_the_middle_one_and_take_it_back(tmp_path):
         assert "now has 2 stages on 2 processes" in first.out.read_text()
         assert "now has 3 stages on 3 processes" in first.out.read_text()
 
-    assert migration.read_settings_file(cluster.run / "config.toml")["pipeline.cuts"] == "2,3"
+    assert migration.read_settings(cluster.run)["pipeline.cuts"] == "2,3"
     assert (tmp_path / "last/runs/run-joined/rank-2/step-00000030").exists()
     assert (cluster.run / "adapter/adapter_model.safetensors").exists()
     forks.done(*words, "--nproc=1", "--out=alone", cwd=cluster.run.parent)

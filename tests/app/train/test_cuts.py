@@ -46,4 +46,4 @@ def test_the_named_line_resumes_the_run_with_better_cuts(tmp_path):
         assert 3 <= int(line[2]) <= 9
         cluster.completes(cluster.typed("first", *shlex.split(line[1])), cluster.typed(*join))
         assert len(cluster.losses()) == 9
-    assert migration.read_settings_file(cluster.run / "config.toml")["pipeline.cuts"] == line[2]
+    assert migration.read_settings(cluster.run)["pipeline.cuts"] == line[2]
