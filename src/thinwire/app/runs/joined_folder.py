@@ -13,6 +13,7 @@ from pathlib import Path
 import xxhash
 
 from thinwire.app.config.config import ConfigError
+from thinwire.app.runs import migration
 from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.app.runs.stored_run import CLAIM
@@ -138,8 +139,7 @@ class JoinedFolders:
             raise OSError(f"can't copy {original} for the copy of its run: {reason}") from None
         make_private_folder(folder)  # It has been given the mode of the original.
         # The folder belongs to the run only when it is complete.
-        info = RunInfo.read(original)
-        RunInfo.create(folder, **vars(info) | {"branch": self._branch})
+        migration.copy_entries(original, folder, {"branch": self._branch})
 
     def _identify(self, folder: Path) -> None:
         """Give a folder the id by which the coordinator knows its machine, and note its place."""

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import json
 import os
+import shutil
 from pathlib import Path
 from unittest import mock
 
@@ -142,6 +143,24 @@ def test_the_facts_of_a_model_are_stored_and_sent_with_its_settings(tmp_path):
     config = by_name.build(by_name.to_values(StoredRun(run).read_config()))
     (run / "config.toml").write_text(spelling.to_toml(config))
     assert not StoredRun(run).read_config().model.may_untie_head
+
+
+@pytest.mark.parametrize(("rules", "thinking"), [(5, "off"), (6, None)])
+def test_a_shard_from_before_thinking_agrees_with_what_its_resume_chooses(
+    rules, thinking, tmp_path
+):
+    present = by_name.build({"data.thinking": "off"})
+    manifest = {"config": LORA, "migrated_from": rules}
+    saved = migration.read_saved_settings(manifest, tmp_path, present)
+    assert saved.get("data.thinking") == thinking
+
+
+def test_the_copy_of_an_earlier_run_has_its_format(tmp_path):
+    original = store(tmp_path / "run", None)
+    copy = shutil.copytree(original, tmp_path / "copy", ignore=shutil.ignore_patterns("run.json"))
+    migration.copy_entries(original, copy, {"branch": "-b"})
+    assert RunInfo.read(copy).branch == "-b"
+    assert "from format 1" in migration.migrate_folder(copy)
 
 
 def test_the_secrets_leave_the_folder_and_the_run_stays_open_to_others(tmp_path):

@@ -20,6 +20,7 @@ from thinwire.app.runs.migration.data_files import (
     recall_held_out,
 )
 from thinwire.app.runs.migration.folder import (
+    copy_entries,
     create_entries,
     delete_earlier_files,
     has_outdated_model_files,
@@ -43,13 +44,13 @@ from thinwire.app.runs.migration.shards import (
     has_other_rules,
     has_recorded_data,
     migrate_manifest,
-    read_family,
 )
 
 __all__ = [
     "FORMAT",
     "RUN_FILE",
     "confirm_files",
+    "copy_entries",
     "create_entries",
     "delete_earlier_files",
     "find_renaming",
@@ -66,7 +67,6 @@ __all__ = [
     "needs_migration",
     "note_model_effects",
     "read_entries",
-    "read_family",
     "read_saved_settings",
     "read_settings",
     "read_settings_file",

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config import by_name, spelling
+from thinwire.app.config.config import Config
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.config.spelling import CONFIG_FILE, KEPT
 from thinwire.app.runs.migration import effects, run_file, shards
@@ -51,6 +52,11 @@ def update_entries(folder: Path, entries: Mapping[str, Any]) -> None:
     run_file.write_stored(folder, stored | dict(entries))
 
 
+def copy_entries(original: Path, folder: Path, entries: Mapping[str, Any]) -> None:
+    """Give the copy of a run the entries and the format of its original, with some replaced."""
+    run_file.write_stored(folder, run_file.read_stored(original) | dict(entries))
+
+
 def replace_entries(folder: Path, entries: dict[str, Any]) -> None:
     """Write back an edited result of ``read_entries``. Raises OSError."""
     run_file.write_stored(folder, entries)
@@ -65,13 +71,21 @@ def read_settings(folder: Path) -> Settings:
     return migrate_settings(stored, number, str(_read_model_config(folder).get("model_type")))
 
 
-def read_saved_settings(manifest: Mapping[str, Any], folder: Path, family: str = "") -> Settings:
+def read_saved_settings(
+    manifest: Mapping[str, Any], folder: Path, present: Config | None = None
+) -> Settings:
     """Return the settings with which a shard was saved. Raises ConfigError, which names ``folder``.
 
-    ``family`` is the result of ``read_family``, on which only the targets of LoRA depend.
+    Those of the model and the data can be compared with a run's ``present`` ones if it gives them.
     """
     stored, _ = _parse_settings(spelling.parse_toml(manifest["config"], folder), folder)
-    return migrate_settings(stored, shards.get_format(manifest), family)
+    number = shards.get_format(manifest)
+    if present is None:
+        return migrate_settings(stored, number, "")
+    settings = migrate_settings(stored, number, shards.read_family(present))
+    if number <= 5:  # Such a run did not know of thinking, which its resume chooses by its chats.
+        settings["data.thinking"] = present.data.thinking
+    return settings
 
 
 def read_settings_file(path: Path) -> Settings:

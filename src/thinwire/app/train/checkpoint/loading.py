@@ -48,8 +48,7 @@ def load_predictors(run: Run, checkpoint: LatestCheckpoint) -> list[str]:
 
 def read_saved_config(manifest: Mapping[str, Any], folder: Path, present: Config) -> Config:
     """Return the settings with which a shard was written, to compare with the ``present`` ones."""
-    family = migration.read_family(present)
-    config = by_name.build(migration.read_saved_settings(manifest, folder, family))
+    config = by_name.build(migration.read_saved_settings(manifest, folder, present))
     # Local steps have two spellings. If the exchange was a plugin's that is gone, the run has been
     # given another one, and the comparison of the two resets its state.
     with contextlib.suppress(ConfigError):
