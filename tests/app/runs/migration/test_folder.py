@@ -149,10 +149,11 @@ def test_the_facts_of_a_model_are_stored_and_sent_with_its_settings(tmp_path):
 def test_a_shard_from_before_thinking_agrees_with_what_its_resume_chooses(
     rules, thinking, tmp_path
 ):
-    present = by_name.build({"data.thinking": "off"})
+    present = by_name.build({"data.thinking": "off", "data.date": "2026-01-31"})
     manifest = {"config": LORA, "migrated_from": rules}
     saved = migration.read_saved_settings(manifest, tmp_path, present)
     assert saved.get("data.thinking") == thinking
+    assert saved.get("data.date") == (thinking and "2026-01-31")
 
 
 def test_the_copy_of_an_earlier_run_has_its_format(tmp_path):

@@ -83,8 +83,8 @@ def read_saved_settings(
     if present is None:
         return migrate_settings(stored, number, "")
     settings = migrate_settings(stored, number, shards.read_family(present))
-    if number <= 5:  # Such a run did not know of thinking, which its resume chooses by its chats.
-        settings["data.thinking"] = present.data.thinking
+    if number <= 5:  # Such a run may lack these, which its resume then chooses for its chats.
+        return {"data.thinking": present.data.thinking, "data.date": present.data.date} | settings
     return settings
 
 
