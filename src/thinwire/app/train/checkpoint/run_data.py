@@ -143,9 +143,10 @@ def check_data_unchanged(config: Config, data: Data, folder: Path) -> None:
 def are_files_unchanged(config: Config, folder: Path) -> bool | None:
     """Return whether the data are the files that a run began with, or None if nothing tells."""
     data = config.data
+    stored = StoredRun(folder).read_config().data
     is_moved = has_moved(data, folder)
     # Only a migration is a reason for other samples to appear together with another path.
-    if is_moved and not migration.is_migrating(folder):
+    if _is_reweighted(data, stored) or (is_moved and not migration.is_migrating(folder)):
         return False
     paths = [*kept_data.stamp_files(data)] if kept_data.are_local(data) else []
     kept = kept_data.read_kept_data(folder)
@@ -155,7 +156,7 @@ def are_files_unchanged(config: Config, folder: Path) -> bool | None:
     if paths and recorded:
         return recorded == held_out.hash_files(paths)
     # Files that are still in their place have not moved, so another path names other data.
-    if is_moved and kept_data.stamp_files(StoredRun(folder).read_config().data):
+    if is_moved and kept_data.stamp_files(stored):
         return False
     return True if migration.is_vouched_for(folder, paths) else None
 
@@ -248,8 +249,12 @@ def has_moved(data: DataConfig, folder: Path) -> bool:
     """Return whether the settings name other paths or weights than the run in ``folder``."""
     stored = StoredRun(folder).read_config().data
     before = [*map(files.to_absolute, kept_data.list_paths(stored))]
-    is_reweighted = [*stored.weights.values()] != [*data.weights.values()]
-    return is_reweighted or before != [*map(files.to_absolute, kept_data.list_paths(data))]
+    now = [*map(files.to_absolute, kept_data.list_paths(data))]
+    return _is_reweighted(data, stored) or before != now
+
+
+def _is_reweighted(data: DataConfig, stored: DataConfig) -> bool:
+    return [*stored.weights.values()] != [*data.weights.values()]
 
 
 def tidy_run_folder(folder: Path, has_failed: bool, is_new: bool, keeps_log: bool = False) -> None:
