@@ -20,13 +20,13 @@ def forget_moments():
     return mock.patch.object(weights, "load_entries", load_weights)
 
 
-def zero_references():
-    load = ReferenceStore.load_state_dict
+def age_references():
+    fill = ReferenceStore.fill
 
-    def load_zeros(store, saved, device):  # Both ends of a link still agree.
-        load(store, saved | {"rows": saved["rows"] * 0}, device)
+    def fill_with_later_versions(store, saved, rows):  # Both ends of a link still agree.
+        return fill(store, {**saved, "versions": saved["versions"] + 1}, rows)
 
-    return mock.patch.object(ReferenceStore, "load_state_dict", load_zeros)
+    return mock.patch.object(ReferenceStore, "fill", fill_with_later_versions)
 
 
 def forget_exchange():
@@ -88,7 +88,7 @@ FAULTS = {
     fault.__name__: fault
     for fault in (
         forget_moments,
-        zero_references,
+        age_references,
         forget_exchange,
         skip_a_batch,
         widen_loss_mask,

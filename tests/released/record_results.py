@@ -4,7 +4,6 @@ Run it after storing the runs: ``python -m tests.released.record_results ARCHIVE
 """
 
 import json
-import shutil
 import sys
 import tempfile
 import tomllib
@@ -30,11 +29,6 @@ EXPORTS = {
     "held": ["--to=hf", "--merge-into=held"],
 }
 SCORE = ["--json", "--codec=off", "--threads=1"]
-
-
-def find_run(folder, case):
-    """Return the run folder on the first machine. Its paths are relative to its parent."""
-    return folder / case / "first/run" if case in store.FINETUNED else folder / case
 
 
 def read_settings(run):
@@ -86,11 +80,13 @@ def list_exports(run, has_merge_into):
     return ["adapter", "original"]
 
 
-def record_results(release, run, out):
+def record_results(release, run, out, has_merge_into):
     """Return the score of a run and the logits of each of its exports, as the release has them."""
-    results = {"score": read_score(release.run(run.parent, "eval", run.name, *SCORE))}
-    # A release without this option has merged into the original weights.
-    has_merge_into = "--merge-into" in release.run(run.parent, "export", "--help")
+    results = {}
+    try:
+        results["score"] = read_score(release.run(run.parent, "eval", run.name, *SCORE))
+    except RuntimeError as error:  # 126108d refuses to score replicas that take local steps.
+        print(f"the release has no score: {error}")
     for name in list_exports(run, has_merge_into):
         words = EXPORTS[name] if has_merge_into else EXPORTS[name][:1]
         release.run(run.parent, "export", run.name, *words, f"--out={out / name}")
@@ -102,13 +98,12 @@ def record_results(release, run, out):
 def main(archive, checkout):
     results = {}
     with tempfile.TemporaryDirectory() as scratch, Release(checkout) as release:
-        folder = Path(scratch, "stored")
-        shutil.unpack_archive(archive, folder)
+        # A release without this option has merged into the original weights.
+        has_merge_into = "--merge-into" in release.run(scratch, "export", "--help")
         for case in store.read_losses(archive):
-            store.restore_files(folder, case)
-            out = Path(scratch, case)
-            out.mkdir()
-            results[case] = record_results(release, find_run(folder, case), out)
+            folder = Path(scratch, case)
+            run = store.unpack(archive, folder, case)
+            results[case] = record_results(release, run, folder, has_merge_into)
             print(f"{case} is recorded", flush=True)
     (RESULTS / f"{archive.stem}.json").write_text(json.dumps(results, indent=1) + "\n")
 

@@ -8,6 +8,7 @@ import gc
 import importlib
 import json
 import os
+import pkgutil
 import runpy
 import signal
 import subprocess
@@ -17,7 +18,10 @@ import time
 from pathlib import Path
 
 #: The commands would spend most of their time on importing these.
-PRELOADED = ("torch._dynamo", "transformers.modeling_utils", "peft", "datasets", "thinwire")
+PRELOADED = ("torch._dynamo", "transformers.models.llama.modeling_llama", "peft", "thinwire")
+#: A command that has other threads starts a new interpreter for each worker.
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+ONE_THREAD |= {"JE_ARROW_MALLOC_CONF": "background_thread:false"}
 
 
 class Release(contextlib.AbstractContextManager):
@@ -27,7 +31,7 @@ class Release(contextlib.AbstractContextManager):
         self._out = Path(scratch, "out")
         self._err = Path(scratch, "err")
         environment = os.environ | {"THINWIRE_CACHE": scratch, "XDG_CONFIG_HOME": scratch}
-        environment |= {"PYTHONPATH": str(checkout.absolute() / "src"), "OMP_NUM_THREADS": "1"}
+        environment |= ONE_THREAD | {"PYTHONPATH": str(checkout.absolute() / "src")}
         self._server = subprocess.Popen(
             [sys.executable, "-P", __file__, self._out, self._err],
             env=environment,
@@ -71,6 +75,10 @@ def serve(out, err):
     for name in PRELOADED:
         importlib.import_module(name)
     assert sys.modules["thinwire"].__file__.startswith(os.environ["PYTHONPATH"])
+    for module in pkgutil.walk_packages(sys.modules["thinwire"].__path__, "thinwire."):
+        if not module.name.endswith("__main__"):
+            with contextlib.suppress(ImportError):  # Some need optional packages.
+                importlib.import_module(module.name)
     gc.freeze()
     for folder, *words in map(json.loads, sys.stdin):
         pid = os.fork()

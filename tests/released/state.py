@@ -76,6 +76,11 @@ def find_newest_shards(folder):
     return sorted((x for x in shards if x.name == newest), key=lambda shard: shard.parent.name)
 
 
+def hash_files(paths):
+    """Return a digest for each of these paths that is a file."""
+    return {str(path): hash_bytes(path.read_bytes()) for path in paths if path.is_file()}
+
+
 def read_manifest(shard):
     return json.loads((shard / "manifest.json").read_text())["manifest"]
 

@@ -107,6 +107,7 @@ DIGEST = ".generated"
 #: These files of a run need absolute paths. In an archive, those begin with ``FOLDER``.
 WITH_ABSOLUTE_PATHS = (".data/record.json", ".held-out.json", ".images.json")
 FOLDER = "<folder>"
+UNPACKED_AT = 1_700_000_000  # the modification time of all unpacked files
 
 
 def format_rows(rows):
@@ -379,6 +380,26 @@ def read_losses(path):
         return json.loads(zipfile.Path(path, "losses.json").read_text())
     with tarfile.open(path) as archive:
         return json.load(archive.extractfile(archive.next()))
+
+
+def unpack(path, folder, case):
+    """Unpack one run of an archive with the shared inputs, and return its first machine's folder.
+
+    The paths in that run folder are relative to its parent.
+    """
+    others = read_losses(path).keys() - {case}
+    if path.suffix == ".zip":
+        with zipfile.ZipFile(path) as archive:
+            names = [name for name in archive.namelist() if name.split("/")[0] not in others]
+            archive.extractall(folder, names)
+    else:
+        with tarfile.open(path) as archive:
+            members = (member for member in archive if member.name.split("/")[0] not in others)
+            archive.extractall(folder, members, filter="data")
+    restore_files(folder, case)
+    for file in folder.rglob("*"):  # A data file that is newer than its run may have changed.
+        os.utime(file, (UNPACKED_AT, UNPACKED_AT))
+    return folder / case / "first/run" if case in FINETUNED else folder / case
 
 
 def store_case(pool, folder, case):

@@ -29,6 +29,8 @@ class Resumed:
         manifest: The manifest of the first rank's shard of the checkpoint.
         stored_states: The state of each rank in the checkpoint.
         restored_states: The state that each rank has held before its first step.
+        rewritten: The files of the checkpoint that have had other bytes, or were gone, before the
+            first step, and those that have other bytes at the end.
         batches: A digest of the samples of each step after the stop.
     """
 
@@ -37,6 +39,7 @@ class Resumed:
     manifest: dict
     stored_states: list[dict]
     restored_states: list[dict]
+    rewritten: set[str]
     batches: list[str]
 
 
@@ -47,10 +50,24 @@ def resume(pool, folder, case, fault=""):
     stored_states = [state.read_stored_state(shard) for shard in shards]
     notes = folder / "notes"
     notes.mkdir()
+    digests = state.hash_files(file for shard in shards for file in shard.iterdir())
+    (notes / "shards").write_text(json.dumps(digests))
     with mock.patch.object(forks, "command", partial(run_command, notes, fault)):
         losses, shown = store.resume(pool, folder, case, run_rank, notes=notes, fault=fault)
     restored_states = [json.loads(file.read_text()) for file in sorted(notes.glob("state-*"))]
-    return Resumed(losses, shown, manifest, stored_states, restored_states, read_batches(notes))
+    rewritten = {path for path in list_changed_files(notes) if Path(path).exists()}
+    for file in notes.glob("changed-*"):
+        rewritten.update(json.loads(file.read_text()))
+    batches = read_batches(notes)
+    return Resumed(losses, shown, manifest, stored_states, restored_states, rewritten, batches)
+
+
+def list_changed_files(notes):
+    """Return the files of the stored checkpoint that have other bytes by now, or are gone."""
+    if not (notes / "shards").exists():  # The run is a new one.
+        return []
+    stored = json.loads((notes / "shards").read_text())
+    return [path for path, _ in stored.items() - state.hash_files(map(Path, stored)).items()]
 
 
 def read_batches(notes):
@@ -85,6 +102,7 @@ def tap_ranks(notes, fault):
     def note_state(run, run_folder, journal, step):
         held = state.describe_rank(run, journal, step)
         (notes / f"state-{run.place.rank}").write_text(json.dumps(held))
+        (notes / f"changed-{run.place.rank}").write_text(json.dumps(list_changed_files(notes)))
         return create_checkpoints(run, run_folder, journal, step)
 
     def note_samples(self, step, batch, *arguments):

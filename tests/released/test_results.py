@@ -1,38 +1,80 @@
 """The stopped runs of all releases have the scores and the exports that their releases gave."""
 
+import contextlib
 import json
-import shutil
+import math
 
 import pytest
 import torch
 
 from tests import forks
 from tests.released import record_results as results
-from tests.released import store
-from tests.released.test_runs import ARCHIVES
+from tests.released import state, store
+from tests.released.test_runs import ARCHIVES, RUNS, evaluate
+from thinwire.app import cli
 
-RESULTS = {path.stem: json.loads(path.read_text()) for path in sorted(results.RESULTS.iterdir())}
+ROUNDING = 1e-4
 
 
-def run_command(run, command, *words):
-    return forks.done(command, run.name, *words, cwd=run.parent).stdout
+def read_results(archive, case):
+    """Return the release's score, which may be None, and the logits of each of its exports."""
+    entries = json.loads((results.RESULTS / f"{archive}.json").read_text())[case]
+    score = entries.pop("score", None)
+    logits = {name: torch.tensor([*map(float, text.split())]) for name, text in entries.items()}
+    if case == "new-pooler":  # The release's adapter has lacked the pooler of the trained model.
+        logits["adapter"] = logits["original"]
+    return score, logits
+
+
+def hash_run(run):
+    """Return the digests of a run's files, except that in which ``eval`` stores its scores."""
+    return state.hash_files(path for path in run.rglob("*") if path.name != "scores.jsonl")
+
+
+def check_export(export, run, stored_logits):
+    logits = results.compute_logits(export, run)
+    torch.testing.assert_close(logits, stored_logits, rtol=ROUNDING, atol=ROUNDING)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("archive", "case"), RUNS)
+def test_a_stored_run_has_the_results_of_its_release(archive, case, tmp_path):
+    run = store.unpack(ARCHIVES[archive], tmp_path, case)
+    digests = hash_run(run)
+    stored_score, stored_logits = read_results(archive, case)
+    for name, logits in stored_logits.items():
+        out = tmp_path / name
+        with contextlib.chdir(run.parent):
+            assert cli.main(["export", run.name, *results.EXPORTS[name], f"--out={out}"]) == 0
+        check_export(out, run, logits)
+    score = evaluate(run)["scores"][0]["loss"]
+    assert math.isfinite(score)
+    if stored_score is not None:
+        assert score == pytest.approx(stored_score, abs=ROUNDING)
+    assert hash_run(run) == digests
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("archive", "case"), [(archive, case) for archive in RESULTS for case in RESULTS[archive]]
+    ("archive", "case"),
+    [
+        ("126108d-models", "qwen3.5-lora"),
+        ("126108d-models", "new-pooler"),
+        ("a89ab461", "finetune-pipeline"),
+        ("530b505b", "finetune"),
+    ],
 )
-def test_a_stored_run_has_the_results_of_its_release(archive, case, tmp_path):
-    shutil.unpack_archive(ARCHIVES[archive], tmp_path)
-    store.restore_files(tmp_path, case)
-    run = results.find_run(tmp_path, case)
-    expected = dict(RESULTS[archive][case])
-    if case == "new-pooler":  # The release's adapter has lacked the pooler of the trained model.
-        expected["adapter"] = expected["original"]
-    score = results.read_score(run_command(run, "eval", *results.SCORE))
-    assert score == pytest.approx(expected.pop("score"), 1e-4)
-    for name, logits in expected.items():
-        run_command(run, "export", *results.EXPORTS[name], f"--out={tmp_path / name}")
-        stored = torch.tensor([float(word) for word in logits.split()])
-        computed = results.compute_logits(tmp_path / name, run)
-        torch.testing.assert_close(computed, stored, rtol=1e-4, atol=1e-4)
+def test_the_commands_score_and_export_a_read_only_run(archive, case, tmp_path):
+    """The modes do not stop root, but then a write shows in the digests."""
+    run = store.unpack(ARCHIVES[archive], tmp_path, case)
+    digests = hash_run(run)
+    stored_score, stored_logits = read_results(archive, case)
+    for path in run, *run.rglob("*"):
+        path.chmod(path.stat().st_mode & ~0o222)
+    scored = forks.done("eval", run.name, *results.SCORE, cwd=run.parent)
+    assert results.read_score(scored.stdout) == pytest.approx(stored_score, abs=ROUNDING)
+    out = tmp_path / "export"
+    forks.done("export", run.name, *results.EXPORTS["original"], f"--out={out}", cwd=run.parent)
+    check_export(out, run, stored_logits["original"])
+    forks.done("inspect", run.name, cwd=run.parent)
+    assert hash_run(run) == digests

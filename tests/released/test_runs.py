@@ -1,30 +1,34 @@
-"""The stopped runs of a release resume with their state, their samples and the release's losses.
+"""The stopped runs of all releases resume with their past, and the newest's with its losses too.
 
 The state and the samples do not depend on the CPU, and are compared exactly. The losses do.
 """
 
+import contextlib
 import json
 import math
 import re
-import shutil
 from pathlib import Path
 
 import pytest
 
+from tests.app import one_process
 from tests.released import state, store, tap
 
+#: The name of an archive begins with its release.
 ARCHIVES = {
     path.stem: path
     for path in sorted(Path(__file__).parent.iterdir())
     if path.suffix in (".zip", ".txz")
 }
-LOSSES = {release: store.read_losses(path) for release, path in ARCHIVES.items()}
-#: This folder has the digests that ``batches.py`` writes.
-BATCHES = Path(__file__).with_name("batches")
-#: The runs, as ``release-case``, whose samples have been corrected since their release. They keep
-#: their weights, optimizer and step, but go on with other losses.
-MIGRATED = {"2b6fd98b-finetune-mix"}
-MIGRATION = "resume: the samples have changed"
+LOSSES = {archive: store.read_losses(path) for archive, path in ARCHIVES.items()}
+RUNS = [(archive, case) for archive in LOSSES for case in LOSSES[archive]]
+#: The runs of this release go on as it would have. Earlier runs go on under today's rules.
+NEWEST = "530b505b"
+#: This file has the digests that ``batches.py`` writes.
+BATCHES = Path(__file__).with_name("batches.json")
+#: The parts of the stored state that a run keeps even if its samples change.
+KEPT = {"step", "weights", "optimizer", "journal"}
+CHANGED_SAMPLES = "resume: the samples have changed"
 
 #: Another CPU's rounding moves a loss by up to 1e-6. It may also make a codec round one value the
 #: other way, and then more and more. The tolerances of runs with codecs are therefore about three
@@ -33,8 +37,6 @@ ROUNDING = 1e-5
 FINE_CODECS = 5e-4
 ENTROPY_CODECS = 2e-3  # They send activations in three or four bits, and gradients in two.
 COARSE_CODECS = 3e-2  # They send changes of activations in less than two bits.
-#: These releases have stored no run with coarse codecs.
-WITHOUT_COARSE_CODECS = {"69e97e5", "126108d", "a89ab461", "126108d-models", "3cc7fdf6-models"}
 
 
 def choose_tolerance(manifest):
@@ -60,87 +62,109 @@ def list_unrestored(resumed):
     """
     names = []
     for stored, restored in zip(resumed.stored_states, resumed.restored_states, strict=True):
-        names += [name for name in stored if name not in restored or restored[name] != stored[name]]
+        # 126108d has built Qwen3.5 without its vision tower, and so without this prefix.
+        held = {name.replace(".language_model.", "."): x for name, x in restored.items()} | restored
+        names += [name for name in stored if name not in held or held[name] != stored[name]]
     return names
 
 
-def find_differences(resumed, release, case):
-    """Return how a resumed run differs from its release in ``state``, ``batches`` or ``losses``."""
+def find_differences(resumed, case):
+    """Return how a resumed run differs from ``NEWEST`` in ``state``, ``batches`` or ``losses``."""
     differences = {}
     unrestored = list_unrestored(resumed)
     if unrestored:
         differences["state"] = unrestored
-    stored_batches = json.loads((BATCHES / f"{release}.json").read_text())[case].split()
+    stored_batches = json.loads(BATCHES.read_text())[case].split()
     if resumed.batches != stored_batches:
         differences["batches"] = f"{resumed.batches} instead of {stored_batches}"
-    distance = measure_distance(resumed.losses, LOSSES[release][case])
+    distance = measure_distance(resumed.losses, LOSSES[NEWEST][case])
     tolerance = choose_tolerance(resumed.manifest)
     if distance > tolerance:
         differences["losses"] = f"{distance:.2g} away, of {tolerance:g} that are allowed"
     return differences
 
 
-def resume(pool, folder, release, case, fault=""):
-    shutil.unpack_archive(ARCHIVES[release], folder)
-    return tap.resume(pool, folder, case, fault)
+def evaluate(run):
+    """Return the JSON document of ``thinwire eval`` with the codec off."""
+    with contextlib.chdir(run.parent):
+        document, _ = one_process.evaluate(Path(run.name), "--codec=off")
+    return document
 
 
-def check_migration(resumed, stored_losses):
-    """Check that a run whose samples have changed keeps its past."""
-    stop = resumed.manifest["step"]
-    assert MIGRATION in resumed.shown, resumed.shown
-    kept = ("step", "weights/", "optimizer/", "journal/")
-    assert [name for name in list_unrestored(resumed) if name.startswith(kept)] == []
-    assert resumed.losses[:stop] == stored_losses[:stop]
-    assert len(resumed.losses) == len(stored_losses)
-    assert all(map(math.isfinite, resumed.losses))
+def read_held_out(run):
+    """Return the contents of the held-out records, if the run lists them."""
+    file = run / ".held-out.json"
+    records = json.loads(file.read_text())["records"] if file.exists() else []
+    return {json.dumps(record["content"]) for record in records}
+
+
+def check_past(resumed):
+    """Check that a run has gone on from its checkpoint, and has come to its end."""
+    shown = resumed.shown
+    assert f"resume: goes on after step {resumed.manifest['step']} " in shown, shown
+    assert "has changed" not in shown, shown
+    assert resumed.rewritten == set()
+    unrestored = set(list_unrestored(resumed))
+    if "is scored again" in shown:
+        unrestored -= {"journal/best/loss"}
+    assert [name for name in unrestored if name.split("/")[0] in KEPT] == []
+    assert len(resumed.losses) > resumed.manifest["step"] + 1
+    assert all(map(math.isfinite, resumed.losses)), resumed.losses
+    if CHANGED_SAMPLES not in shown:
+        assert not re.search("resume: .*(reset|dropped|from scratch)", shown), shown
+        # Another digest may stand for the same samples, and a trial may draw random numbers.
+        assert unrestored <= {"samples", "progress/rng.cpu"}
 
 
 @pytest.mark.long_except("69e97e5-delta", "2b6fd98b-finetune-mix")
-@pytest.mark.parametrize(
-    ("release", "case"), [(release, case) for release in LOSSES for case in LOSSES[release]]
-)
-def test_a_stored_run_resumes(release, case, pool, tmp_path):
-    resumed = resume(pool, tmp_path, release, case)
-    shown = resumed.shown
-    assert f"resume: goes on after step {resumed.manifest['step']} " in shown, shown
-    if f"{release}-{case}" in MIGRATED:
-        check_migration(resumed, LOSSES[release][case])
-        return
-    assert MIGRATION not in shown, shown
-    assert not re.search("resume: .*(reset|dropped|from scratch)", shown), shown
-    if release.endswith("-models"):  # Their releases have not completed them.
-        assert set(list_unrestored(resumed)) <= {"progress/rng.cpu"}
-        assert all(map(math.isfinite, resumed.losses))
-        return
-    assert find_differences(resumed, release, case) == {}
+@pytest.mark.parametrize(("archive", "case"), RUNS)
+def test_a_stored_run_resumes(archive, case, pool, tmp_path):
+    run = store.unpack(ARCHIVES[archive], tmp_path, case)
+    metrics = (run / "metrics.jsonl").read_text()
+    held_out = read_held_out(run)
+    scored_before = evaluate(run)
+    resumed = tap.resume(pool, tmp_path, case)
+    check_past(resumed)
+    assert (run / "metrics.jsonl").read_text().startswith(metrics)
+    assert read_held_out(run) >= held_out
+    # The run has validated on the tokens that ``eval`` has scored before.
+    scored_after = evaluate(run)
+    assert scored_after["digest"] == scored_before["digest"]
+    assert scored_after["scores"][0]["loss"] == pytest.approx(resumed.losses[-1], abs=1e-3)
+    if archive == NEWEST:
+        assert CHANGED_SAMPLES not in resumed.shown, resumed.shown
+        assert find_differences(resumed, case) == {}
+    elif case in store.FINETUNED:  # The other cases bypass the command, which shows this line.
+        assert resumed.shown.count("resume: migrated") == 1, resumed.shown
+    if (archive, case) == ("2b6fd98b", "finetune-mix"):  # It has never trained on some chats.
+        assert CHANGED_SAMPLES in resumed.shown, resumed.shown
     if case.endswith("-prefix"):
-        summary = next((tmp_path / case).rglob("summary.json"))
-        assert json.loads(summary.read_text())["prefix_saving"] > 0.1
+        assert json.loads((run / "summary.json").read_text())["prefix_saving"] > 0.1
     if case.endswith("-without-data"):
         assert not list((tmp_path / case).rglob("chats.jsonl"))
     if case.startswith("rearranged"):
-        info = json.loads((tmp_path / case / "first/run/run.json").read_text())
+        info = json.loads((run / "run.json").read_text())
         assert len(info["machines"]["ranks"]) == 2  # It began on three.
 
 
+def resume_newest(pool, folder, case, fault=""):
+    store.unpack(ARCHIVES[NEWEST], folder, case)
+    return tap.resume(pool, folder, case, fault)
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("release", sorted(ARCHIVES.keys() - WITHOUT_COARSE_CODECS))
-def test_some_run_with_coarse_codecs_keeps_its_losses_closely(release, pool, tmp_path):
+def test_some_run_with_coarse_codecs_keeps_its_losses_closely(pool, tmp_path):
     """The tolerance could hide a changed codec. That moves every run, and a CPU only a few."""
-    shutil.unpack_archive(ARCHIVES[release], tmp_path)
-    cases = []
-    for case in LOSSES[release]:
-        shard, *_ = state.find_newest_shards(tmp_path / case)
-        if choose_tolerance(state.read_manifest(shard)) == COARSE_CODECS:
-            cases.append(case)
-    assert len(cases) >= 3, "a CPU might move all of so few runs"
     distances = {}
-    for case in sorted(cases):
-        losses, _ = store.resume(pool, tmp_path, case)
-        distances[case] = measure_distance(losses, LOSSES[release][case])
-        if distances[case] <= ROUNDING:
-            break
+    for case in sorted(LOSSES[NEWEST]):
+        folder = tmp_path / case
+        store.unpack(ARCHIVES[NEWEST], folder, case)
+        shard, *_ = state.find_newest_shards(folder / case)
+        if choose_tolerance(state.read_manifest(shard)) == COARSE_CODECS:
+            losses, _ = store.resume(pool, folder, case)
+            distances[case] = measure_distance(losses, LOSSES[NEWEST][case])
+            if distances[case] <= ROUNDING:
+                break
     assert min(distances.values()) <= ROUNDING, distances
 
 
@@ -148,29 +172,28 @@ def test_some_run_with_coarse_codecs_keeps_its_losses_closely(release, pool, tmp
 @pytest.mark.parametrize(
     ("fault", "case", "noticed_in"),
     [
-        ("forget_moments", "delta", {"state", "losses"}),
-        ("forget_moments", "weighted-prefix", {"state"}),
-        ("zero_references", "weighted-prefix", {"state"}),
-        ("forget_exchange", "local-spec", {"state", "losses"}),
-        ("skip_a_batch", "delta", {"batches", "losses"}),
-        ("widen_loss_mask", "weighted-prefix", {"batches"}),
+        ("forget_moments", "local-steps", {"state", "losses"}),
+        ("age_references", "finetune-int6", {"state"}),
+        ("forget_exchange", "local-steps", {"state", "losses"}),
+        ("skip_a_batch", "local-steps", {"batches", "losses"}),
+        ("widen_loss_mask", "nf4", {"batches"}),
     ],
 )
 def test_the_guard_notices_a_wrong_state_or_batch(fault, case, noticed_in, pool, tmp_path):
-    resumed = resume(pool, tmp_path, "2b6fd98b", case, fault)
-    assert find_differences(resumed, "2b6fd98b", case).keys() >= noticed_in
+    resumed = resume_newest(pool, tmp_path, case, fault)
+    assert find_differences(resumed, case).keys() >= noticed_in
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", ["tied-predicted", "finetune"])
+@pytest.mark.parametrize("case", ["local-steps", "finetune"])
 def test_the_losses_alone_show_a_late_schedule(case, pool, tmp_path):
-    resumed = resume(pool, tmp_path, "3d215059", case, "delay_schedule")
-    assert find_differences(resumed, "3d215059", case).keys() == {"losses"}
+    resumed = resume_newest(pool, tmp_path, case, "delay_schedule")
+    assert find_differences(resumed, case).keys() == {"losses"}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", ["tied-predicted", "weighted-prefix"])
+@pytest.mark.parametrize("case", ["local-steps", "nf4", "finetune-prefix"])
 def test_the_guard_allows_codecs_to_round_otherwise(case, pool, tmp_path):
-    resumed = resume(pool, tmp_path, "2b6fd98b", case, "round_otherwise")
-    assert measure_distance(resumed.losses, LOSSES["2b6fd98b"][case]) > ROUNDING
-    assert find_differences(resumed, "2b6fd98b", case) == {}
+    resumed = resume_newest(pool, tmp_path, case, "round_otherwise")
+    assert measure_distance(resumed.losses, LOSSES[NEWEST][case]) > ROUNDING
+    assert find_differences(resumed, case) == {}
