@@ -69,8 +69,8 @@ from thinwire.pipeline.tied_rows import TiedRows, share_rows
 from thinwire.pipeline.torch_internals import replace_loss
 from thinwire.schemes import Scheme
 from thinwire.utils import devices
-from thinwire.utils.compatibility import Internal, internal, renamed_members
 from thinwire.utils.errors import LinkError, NonFiniteError
+from thinwire.utils.internal import Internal, internal
 from thinwire.utils.training_modes import keep_training_modes
 
 _DRAIN_SECONDS = 1.0
@@ -102,7 +102,6 @@ class _Fault(NamedTuple):
     rows: list[int]
 
 
-@renamed_members(takes="required_context")
 class Pipeline:
     """Runs the pipeline-parallel stages of one rank, connected to other ranks by compressed links.
 
@@ -413,7 +412,7 @@ class Pipeline:
     def restore_links(self, folder: str | Path, saved: Mapping[str, Any]) -> state.Restoration:
         """Do the work of ``restore``, and also return which kinds of state were dropped."""
         with self._failures.broadcast_errors():
-            state.check(saved)
+            saved = state.read(saved)
             self._agreement.step = saved["step"]
             state.restore_counters(self.link_counters(), saved["counters"])
             loaded = [
@@ -422,7 +421,7 @@ class Pipeline:
                 saved["frozen"]["broken"],
                 self._expectations.load(Path(folder), saved["learned"]),
                 self._expectations.digests(),
-                state.load_tied(self._gradients.tied, Path(folder), saved.get("tied")),
+                state.load_tied(self._gradients.tied, Path(folder), saved["tied"]),
             ]
             columns = zip(*self._control.gather_setup(loaded), strict=True)
             ref_errors, input_errors, broken, prediction_errors, digests, tied_errors = columns
@@ -439,7 +438,7 @@ class Pipeline:
                 line = "predictions differ at the two ends of a link: both start from scratch"
                 lines.append(line)
             lines += sorted({reason for reason in tied_errors if reason})
-            lines += self._restore_plugins(Path(folder), saved.get("plugins", []))
+            lines += self._restore_plugins(Path(folder), saved["plugins"])
             are_references_equal = self._references.compare(self._control.gather_setup)
             if not are_references_equal:
                 lines.append("references that differ at the two ends of a link are dropped")

@@ -28,7 +28,7 @@ from thinwire.app.data import files as data_files
 from thinwire.app.export import gguf
 from thinwire.app.launch.local import launcher, processes
 from thinwire.app.launch.local.scratch import scratch_folder
-from thinwire.app.runs import inference_settings, kept_data, run_exports, stored_settings
+from thinwire.app.runs import inference_settings, kept_data, migration, run_exports, stored_settings
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -223,6 +223,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     folder = Path(options["run"])
     values, request = _read_options(options)
     config = inference_settings.load_to_evaluate(folder, values)
+    migration.note_model_effects(folder)
     trained = StoredRun(folder).read_config()
     # Without links, no codec changes anything.
     has_links = trained.pipeline.stages != 1 or bool(config.plan.merge)
@@ -279,7 +280,6 @@ def _select_held_out(
     return {
         "data.path": str(folder / held_out.HELD_OUT),
         "data.validation": DataConfig().validation,  # instead of a file that may be gone
-        "data.rules": trained.data.rules,
         "data.turns": trained.data.turns,
         "train.quick": trained.train.quick,
     }
@@ -360,8 +360,7 @@ def _find_base(config: Config, folder: Path) -> str:
         return path
     # A run that has trained all weights does without its base, unless that is to be scored.
     path = stored_settings.name_base(path)
-    # A run that a release up to 3d215059 has resumed without its base has forgotten its place.
-    if stored_settings.is_kept(path):
+    if stored_settings.is_kept(path):  # The run's copy of the base's files has no weights.
         raise ConfigError(f"--base: {folder} does not know its base; name it with --model.path")
     if Path(path).is_absolute() and not Path(path).exists():
         raise ConfigError(f"--base: the base {path} is gone; name its new place with --model.path")

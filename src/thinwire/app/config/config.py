@@ -52,8 +52,6 @@ from thinwire.app.config.parallel import ParallelConfig as ParallelConfig
 from thinwire.app.config.parallel import PipelineConfig as PipelineConfig
 from thinwire.app.config.traffic import TrafficConfig
 from thinwire.app.config.training import TrainConfig as TrainConfig
-from thinwire.app.data.rules import RULES as RULES
-from thinwire.app.data.rules import switches
 from thinwire.utils.console.errors import ConfigError as ConfigError
 
 BY_TASK = "default"  # the optimizer that suits the task
@@ -214,13 +212,13 @@ class Config:
     @property
     def has_bf16_vocab(self) -> bool:
         """Whether the embedding and the head are stored in bfloat16, beside quantized blocks."""
-        return self.model.dtype in QUANTIZED and switches(self.data.rules).narrows_beside_quantized
+        return self.model.dtype in QUANTIZED
 
     @property
     def uses_fastest_dtype(self) -> bool:
         """Whether each accelerator multiplies in the dtype that is fastest on it."""
-        is_default = self.has_bf16_vocab and switches(self.data.rules).suits_dtype_to_device
-        return self.train.precision == "fastest" or (self.train.precision == "auto" and is_default)
+        precision = self.train.precision
+        return precision == "fastest" or (precision == "auto" and self.has_bf16_vocab)
 
     @property
     def needs_padding(self) -> bool:
@@ -229,13 +227,8 @@ class Config:
 
     @property
     def has_own_widths(self) -> bool:
-        """Whether each micro-batch is only as wide as its longest text.
-
-        A run that began with earlier rules keeps its arithmetic, unless it asks for the new one.
-        """
-        is_default = switches(self.data.rules).trims_microbatches
-        is_asked = is_default or self.pipeline.microbatch_tokens is not None
-        return is_asked and KINDS[self.model.kind] in TEXTS and not self.needs_padding
+        """Whether each micro-batch is only as wide as its longest text."""
+        return KINDS[self.model.kind] in TEXTS and not self.needs_padding
 
     @property
     def may_share_prefixes(self) -> bool:

@@ -28,7 +28,6 @@ from thinwire.app.data import files, formats, leaks, limits, records
 from thinwire.app.data.columns import Wanted
 from thinwire.app.data.records import Records
 from thinwire.app.data.rows import Field
-from thinwire.app.data.rules import switches
 from thinwire.app.data.splits import PARTS
 from thinwire.app.data.stored import StoredRecords
 from thinwire.app.data.table import LeftOut
@@ -63,9 +62,10 @@ class Request:
     @functools.cached_property
     def size(self) -> int:
         """About how many bytes its files have when they are unpacked."""
-        rules = self.wanted.rules
-        others = 0 if self.validation is None else files.estimate_size(self.validation, rules, True)
-        return files.estimate_size(self.path, rules) + others
+        size = files.estimate_size(self.path)
+        if self.validation is not None:
+            size += files.estimate_size(self.validation, validating=True)
+        return size
 
     def read(self, folder: Path | None = None, **options: Any) -> Records:
         """Its records; in memory, or stored in ``folder``. ``options``: of ``records.load``."""
@@ -76,25 +76,12 @@ class Request:
 def load(request: Request, shared: Path | None = None) -> Records:
     """The records of a request: in memory, or stored ones where they are large. Raises DataError.
 
-    ``shared``: as ``store_if_large`` has it.
+    Other processes find stored records in the folder ``shared``.
     """
-    if found := store_if_large(request, shared):
-        return found
-    if not switches(request.wanted.rules).limits_memory:
-        return request.read()
-    with contextlib.suppress(records.TooLargeError):
-        return request.read(most=LARGE if request.wanted.plain else min(LARGE, TOKENIZED))
-    return _load_or_store(request, shared)
-
-
-def store_if_large(request: Request, shared: Path | None = None) -> Records | None:
-    """Return the records of a request on disk, or None if they have at most ``LARGE`` bytes.
-
-    Other processes find the result in the folder ``shared``. Raises DataError.
-    """
-    is_there = shared is not None and _name_folder(request, shared).exists()
-    if request.wanted.exact or not (is_there or request.size > LARGE):
-        return None
+    is_stored = shared is not None and _name_folder(request, shared).exists()
+    if not is_stored and request.size <= LARGE:
+        with contextlib.suppress(records.TooLargeError):
+            return request.read(most=LARGE if request.wanted.plain else min(LARGE, TOKENIZED))
     return _load_or_store(request, shared)
 
 
@@ -109,7 +96,7 @@ def _load_or_store(request: Request, shared: Path | None) -> Records:
             shared = Path(tempfile.mkdtemp(prefix="thinwire-"))
             remove = stack.callback(functools.partial(shutil.rmtree, shared, ignore_errors=True))
             # Windows deletes no open file: once more at the exit, after the records are closed
-            weakref.finalize(store_if_large, remove)
+            weakref.finalize(load, remove)
         if not (folder := _name_folder(request, shared)).exists():
             try:
                 _store(request, folder)
@@ -120,7 +107,7 @@ def _load_or_store(request: Request, shared: Path | None) -> Records:
 
 def _store(request: Request, folder: Path) -> None:
     """Read the request in a subprocess, so that this process stays small and single-threaded."""
-    if switches(request.wanted.rules).measures_unpacked_size and request.size > limits.MOST_STORED:
+    if request.size > limits.MOST_STORED:
         raise DataError(
             f"{request.path} unpacks to about {request.size / 1e9:,.0f} GB, more than the limit of "
             f"{limits.MOST_STORED / 1e9:,.0f} GB; take a part of it"

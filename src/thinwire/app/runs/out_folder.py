@@ -11,6 +11,7 @@ from typing import Any
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.spelling import CONFIG_FILE, to_toml
 from thinwire.app.data import files
+from thinwire.app.runs import migration
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.runs.stored_settings import name_base
 from thinwire.utils import running
@@ -98,18 +99,19 @@ def write_config(folder: Path, config: Config) -> None:
     from any directory."""
     data = config.data
     overrides: dict[str, Any] = {
-        "data.path": data.path and files.to_absolute(data.path, data.rules),
+        "data.path": data.path and files.to_absolute(data.path),
         "model.path": _absolute_if_exists(config.model.path and name_base(config.model.path)),
         "lora.adapter": _absolute_if_exists(config.lora.adapter),
         "verbose": False,
     }
     if data.mix:
         overrides["data.mix"] = tuple(
-            f"{files.to_absolute(path, data.rules)}:{weight}"
-            for path, weight in data.weights.items()
+            f"{files.to_absolute(path)}:{weight}" for path, weight in data.weights.items()
         )
     if data.validation_path:
-        overrides["data.validation"] = files.to_absolute(data.validation_path, data.rules)
+        overrides["data.validation"] = files.to_absolute(data.validation_path)
+    # A machine that has joined migrates here, where it gets the settings of the starting one.
+    migration.migrate_folder(folder)
     write_atomically(folder / CONFIG_FILE, to_toml(config, overrides))
 
 

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, TypeVar
 
 from thinwire.app.config.config import BY_REPLICAS, ConfigError
-from thinwire.app.data.rules import switches
 from thinwire.app.data.table import LeftOut
 from thinwire.app.runs import kept_data, kept_samples
 from thinwire.app.tasks import cuts
@@ -24,8 +23,6 @@ from thinwire.app.tasks.limits import IGNORED as IGNORED
 from thinwire.utils.console.words import printable
 
 NO_LIMIT = 1 << 30  # the positions of a model that takes texts of any length
-#: Before the name of a trained tensor, this names a copy of the value with which the run began.
-INITIAL_PREFIX = "initial."
 
 if TYPE_CHECKING:
     import numpy as np
@@ -283,7 +280,7 @@ def may_send_rows(config: Config) -> bool:
 
     is_open = config.plan.tied is None or bool(exact_or(str(exchange(config.plan.tied)), ""))
     # The reference of DPO would need its own rows of the embedding.
-    return is_open and not config.train.dpo and switches(config.data.rules).sends_tied_rows
+    return is_open and not config.train.dpo
 
 
 def find_row_tie(config: Config, ties: Sequence[TiedParameter]) -> TiedParameter | None:

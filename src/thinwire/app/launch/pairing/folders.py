@@ -10,16 +10,18 @@ import dataclasses
 import json
 import os
 import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import xxhash
 
-from thinwire.app.config.spelling import CONFIG_FILE, read_toml
+from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.launch.agent.leftovers import count_bytes
 from thinwire.app.launch.pairing.pairs import Pair
 from thinwire.app.launch.transfer.inputs import RECEIVED
+from thinwire.app.runs import migration
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import CLAIM, StoredRun
 from thinwire.utils.console.errors import ConfigError
@@ -35,7 +37,7 @@ RUNS = "runs"
 
 @dataclasses.dataclass(frozen=True)
 class Record:
-    """What the jobs of one run have written. Those of 2b6fd98b have only the first two fields.
+    """What the jobs of one run have written.
 
     Attributes:
         folders: The run folder, and the folders with received files.
@@ -47,7 +49,7 @@ class Record:
 
     folders: Sequence[str] = ()
     is_unfinished: bool = False
-    step: int | None = None
+    step: int = 0
     files: Mapping[str, int] = dataclasses.field(default_factory=dict)
     models: Sequence[str] = ()
 
@@ -61,9 +63,16 @@ def read_record(path: Path) -> Record | None:
     """Return a record, or None if the file is missing or is none."""
     with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
         values = json.loads(path.read_bytes())
-        if re.fullmatch(r"[0-9a-f]{16}", path.stem) and "folders" in values:
-            return parse_record(Record, values)
+        if re.fullmatch(r"[0-9a-f]{16}", path.stem) and "folders" in {**values}:
+            return parse_record(Record, _migrate_record(values))
     return None
+
+
+def _migrate_record(values: dict[str, Any]) -> dict[str, Any]:
+    """Let a record of 2b6fd98b, which has no step, cover all steps of its run."""
+    if values.get("step") is None:
+        return values | {"step": sys.maxsize}
+    return values
 
 
 def write_record(path: Path, record: Record) -> None:
@@ -85,7 +94,7 @@ def is_folder_of(folder: Path, path: Path) -> bool:
 def is_result_elsewhere(folder: Path, record: Record) -> bool:
     """Return whether the starting machine has got the result of the run in ``folder``."""
     # A join without --stay may have trained the run further.
-    has_ended = record.step is None or RunInfo.read_if_any(folder).committed <= record.step
+    has_ended = RunInfo.read_if_any(folder).committed <= record.step
     # In elastic training, the machine with the summary has the result.
     is_here = StoredRun(folder).is_complete or not _is_copied(folder)
     return has_ended and not record.is_unfinished and not is_here
@@ -94,7 +103,7 @@ def is_result_elsewhere(folder: Path, record: Record) -> bool:
 def _is_copied(folder: Path) -> bool:
     """Return whether the starting machine copies the checkpoints in a run folder."""
     with contextlib.suppress(ConfigError):
-        return bool(read_toml(folder / CONFIG_FILE).get("checkpoint.copy", True))
+        return bool(migration.read_settings(folder).get("checkpoint.copy", True))
     return not (folder / CONFIG_FILE).exists()  # A machine that has not trained has no settings.
 
 

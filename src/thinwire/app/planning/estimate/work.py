@@ -14,7 +14,6 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire.app.config.config import KINDS, SEQ2SEQ, Config, ParallelConfig
-from thinwire.app.data.rules import switches
 from thinwire.app.planning.estimate import memory
 from thinwire.app.planning.measure.coding import CodingCost, measure_coding
 from thinwire.app.planning.resolve import budgets
@@ -122,7 +121,6 @@ class ModelWorkload:
         sample_noun: See ``Task``.
         has_images: Whether the samples have images, which only the first machine can read.
         first_blocks: The least number of blocks in the first stage.
-        splits: See ``Microbatching``.
         exchange: The default exchange of the replicas' gradients.
     """
 
@@ -147,7 +145,6 @@ class ModelWorkload:
     sample_noun: str = "sample"
     has_images: bool = False
     first_blocks: int = 1
-    splits: bool = False
     exchange: str = DEFAULT
 
     @property
@@ -207,7 +204,6 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         sample_noun=task.sample_noun,
         has_images=data.images is not None,
         first_blocks=data.first_blocks,
-        splits=switches(config.data.rules).splits_small_steps,
         exchange=choose_exchange(config),
     )
     return work, model

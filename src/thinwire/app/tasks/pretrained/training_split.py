@@ -12,7 +12,6 @@ import numpy as np
 from thinwire.app.config.config import CAUSAL, KINDS
 from thinwire.app.data.record import Record
 from thinwire.app.data.records import Records
-from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords, hash_records
 from thinwire.app.data.unusable import Faults, Tried
 from thinwire.app.tasks.pretrained.earlier_runs import hash_trained
@@ -67,7 +66,7 @@ def build_training_split(
         records = keep_usable(builder.config, builder.tokenizer, records, faults)
         check_faults(dataset.unusable, faults, count_other_rows(dataset), Tried.ALL)
     if isinstance(dataset, Mix) and dataset.pools:
-        split, targets = _build_mix(builder, dataset, whole)
+        split, targets = _build_mix(builder, dataset)
     else:
         split = builder.build_split(records)
         targets = count_targets_by_file(split)
@@ -85,7 +84,7 @@ def _build_large(
     """Return the split of records on disk; None if they have to be tokenized as small data are."""
     config = builder.config
     data = config.data
-    is_causal = KINDS[config.model.kind] == CAUSAL and switches(data.rules).keeps_texts_apart
+    is_causal = KINDS[config.model.kind] == CAUSAL
     if is_causal and not (data.estimate_lengths or data.is_whole):
         large = tokenize_stored(builder, dataset, scratch)
         notes = [*large.notes, *_describe_shares(builder, large.targets, "tokens")]
@@ -102,9 +101,7 @@ def _build_large(
     return Training(split, notes, hash_records(records), digest=records.sha256.encode())
 
 
-def _build_mix(
-    builder: SplitBuilder, mix: Mix, whole: bool
-) -> tuple[TextSplit, collections.Counter[str]]:
+def _build_mix(builder: SplitBuilder, mix: Mix) -> tuple[TextSplit, collections.Counter[str]]:
     """Return the split of a mix, and the targets that an epoch takes from each file.
 
     Each pool is packed alone, so that a sample has the same tokens in every epoch that takes it.
@@ -115,10 +112,8 @@ def _build_mix(
     for records, pool in zip(mix.list_sections(), [None, *mix.pools], strict=True):
         if not records:
             continue
-        section = builder.pack_split(builder.build_split(records), whole)
+        section = builder.pack_split(builder.build_split(records))
         count = section.count_samples()
-        if builder.packed and section.spans is None:  # Rules up to 2 cut their stream anywhere.
-            count = len(section.tokens.ids) // builder.context
         share = 1.0
         if pool is not None and count:
             pools.append(pool.rescale(count))

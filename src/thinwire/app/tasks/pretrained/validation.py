@@ -16,7 +16,6 @@ from thinwire.app.config.config import CAUSAL, KINDS, ConfigError, DataConfig
 from thinwire.app.data import leaks
 from thinwire.app.data.record import Record, RecordList
 from thinwire.app.data.records import Records
-from thinwire.app.data.rules import switches
 from thinwire.app.data.stored import StoredRecords, hash_records
 from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks.pretrained.documents import hold_out_ends
@@ -98,6 +97,11 @@ def _find_pinned(records: Sequence[Record], pinned: Sequence[int]) -> list[bool]
         return None
     are_pinned = np.isin(hash_records(RecordList(records)), np.array(pinned, np.uint64))
     return are_pinned.tolist() if 0 < are_pinned.sum() < len(records) else None
+
+
+def _are_all_among(pinned: Sequence[int], records: Sequence[Record]) -> bool:
+    """Return whether a run has pinned only whole records, and so holds out no ends of documents."""
+    return bool(pinned) and {*hash_records(RecordList(records)).tolist()} >= {*pinned}
 
 
 def _draw_held_out(records: Sequence[Record], data: DataConfig, earlier: EarlierRuns) -> list[bool]:
@@ -219,7 +223,7 @@ def split_records(
         )
     is_causal = KINDS[builder.config.model.kind] == CAUSAL and not builder.config.train.dpo
     is_alone = len(train) == 1 and not is_by_text
-    if is_causal and switches(data.rules).splits_documents and not is_alone:
+    if is_causal and not is_alone and not _are_all_among(data.pinned, train):
         heads, tails, others = hold_out_ends(train, data.held_out)
         if tails:
             whole = {id(record) for record in (*heads, *others)}
@@ -236,16 +240,15 @@ def split_records(
 
 
 def hold_out_tail(
-    split: TextSplit, fraction: float, separate: bool, bos: int | None
+    split: TextSplit, fraction: float, bos: int | None
 ) -> tuple[TextSplit, TextSplit]:
     """Split off the last ``fraction`` of the tokens for validation, and return both splits.
 
-    Each split is a single text, unless ``separate`` keeps the boundaries between texts. The tail
-    begins with ``bos``, if that is given.
+    Both keep the boundaries between texts. The tail begins with ``bos``, if that is given.
     """
     ids, mask = split.tokens.ids, split.tokens.loss_mask
     cut = len(ids) - round(fraction * len(ids))
-    starts = split.tokens.starts[1:-1].tolist() if separate else []
+    starts = split.tokens.starts[1:-1].tolist()
     if bos is not None and cut < len(ids) and cut not in starts:
         ids = torch.cat([ids[:cut], ids.new_tensor([bos]), ids[cut:]])
         mask = None if mask is None else torch.cat([mask[: cut + 1], mask[cut:]])
@@ -256,7 +259,5 @@ def hold_out_tail(
         inner = [at - span.start for at in starts if span.start < at < span.stop]
         return TextSplit(Tokens(ids[span], torch.tensor([0, *inner, len(ids[span])]), counted))
 
-    head = dataclasses.replace(
-        slice_split(slice(0, cut)), places=split.places if separate else None
-    )
+    head = dataclasses.replace(slice_split(slice(0, cut)), places=split.places)
     return head, slice_split(slice(cut, len(ids)))

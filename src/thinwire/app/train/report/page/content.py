@@ -6,14 +6,17 @@ import dataclasses
 import json
 import os
 import time
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.runs import stored_scores
+from thinwire.app.config.spelling import CONFIG_FILE, read_tables
+from thinwire.app.runs import migration, stored_scores
+from thinwire.app.runs.metrics import replace_non_finite
+from thinwire.app.runs.migration import RUN_FILE
+from thinwire.app.runs.migration.summaries import add_validation_digests
 from thinwire.app.runs.run_exports import find_run
-from thinwire.app.runs.run_info import RUN_FILE, RunInfo
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.train.report.divergences import format_kl
 from thinwire.app.train.report.metric_names import is_share, read_scores
@@ -47,10 +50,11 @@ class Runs:
         runs = (run for parent in self._folders for run in self._find_runs(parent))
         folders = [*dict.fromkeys(run.absolute() for run in runs)]
         common = os.path.commonpath([folder.parent for folder in folders])
-        pages = [
+        pages: list[dict[str, Any]] = [
             self._read_run(folder) | {"name": str(folder.relative_to(common))} for folder in folders
         ]
         pages.sort(key=lambda page: page["started"])
+        add_validation_digests([page["summary"] for page in pages])
         for page in pages:
             if not page.pop("has_intact_scores"):
                 self.skipped.append(f"damaged lines of {page['name']}/{stored_scores.SCORES}")
@@ -58,7 +62,7 @@ class Runs:
 
     def _find_runs(self, folder: Path) -> list[Path]:
         """Return the run in ``folder``, or else the readable runs in its subfolders."""
-        if (folder / "config.toml").is_file():
+        if (folder / CONFIG_FILE).is_file():
             return _expand_compared_runs(folder)
         runs = []
         for child in sorted(filter(os.path.isdir, folder.glob("[!.]*"))):
@@ -89,37 +93,33 @@ class Runs:
 def _is_run(folder: Path) -> bool:
     """Return whether ``folder`` is a run's. Other programs have a ``config.toml`` too."""
     try:
-        if (folder / "config.toml").is_file() and (folder / RUN_FILE).is_file():
+        if (folder / CONFIG_FILE).is_file() and (folder / RUN_FILE).is_file():
             return True
-        return {"model", "plan", "pipeline"} <= _read_json_or_toml(folder / "config.toml").keys()
+        return {"model", "plan", "pipeline"} <= read_tables(folder / CONFIG_FILE).keys()
     except (OSError, ValueError):
         return False
 
 
 def _expand_compared_runs(folder: Path) -> list[Path]:
     compared = [folder / name for name in ("compressed", "fp32", "bf16")]
-    return [run for run in compared if (run / "config.toml").is_file()] or [folder]
+    return [run for run in compared if (run / CONFIG_FILE).is_file()] or [folder]
 
 
-def _read_json_or_toml(path: Path) -> dict[str, Any]:
+def _read_summary(folder: Path) -> dict[str, Any]:
     try:
-        text = path.read_text(encoding="utf-8-sig")
-        if path.suffix == ".toml":
-            return tomllib.loads(text)
-        return dict(json.loads(text, parse_constant=lambda _: None))
+        return dict(replace_non_finite(StoredRun(folder).read_summary()))
     except FileNotFoundError:
         return {}
     except ValueError:
-        raise ValueError(f"{path.name} is damaged") from None
+        raise ValueError("summary.json is damaged") from None
 
 
 def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
-    config = _read_json_or_toml(folder / "config.toml")
-    summary = _read_json_or_toml(StoredRun(folder).summary_path)
+    summary = _read_summary(folder)
     # The run of a script has no such file.
     run_info = RunInfo.read(folder, is_strict=False) if (folder / RUN_FILE).exists() else RunInfo()
     metrics = history.latest | summary
-    settings = dict(_flatten_settings(config))
+    settings = dict(_format_settings(migration.read_settings(folder)))
     plan = run_info.plan
     if settings.get("pipeline.stages") == "1":
         plan = {"gradients": plan.get("gradients")}
@@ -132,7 +132,7 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
         kinds = []
     scores = [(f"{s['loss']:.4f}", f"loss, {name}") for name, s in run_info.scores.items()]
     stored, is_intact = stored_scores.read_scores(folder)
-    # Earlier releases did not record the start, but some files are written only then.
+    # The run of a script does not record its start, so its oldest file stands for that.
     started = run_info.started or min(path.lstat().st_mtime for path in folder.glob("[!.]*"))
     return {
         "started": started,
@@ -190,7 +190,7 @@ def _list_options(run_info: RunInfo) -> dict[str, str] | None:
     if given.get("lora.adapter"):
         derived = [name for name in given if name.startswith((*_OF_ADAPTER, *_OF_ADAPTER_DATA))]
         given = given.drop({*derived} - {*given.typed})
-    options = dict(_flatten_settings({n: "none" if x is None else x for n, x in given.items()}))
+    options = dict(_format_settings(given))
     return options | ({} if given.arrange in ("none", "auto") else {"arrange": given.arrange})
 
 
@@ -210,7 +210,7 @@ def _machine_rows(run_info: RunInfo, summary: Mapping[str, Any]) -> Iterator[lis
             _format_bytes(size) if size else "–" for size in (rank["capacity"], rank["need"], peak)
         ]
         device = str(rank["device"])
-        if device != "cpu" and "dtype" in rank:  # Earlier releases did not record it.
+        if device != "cpu":
             device += f" in {rank['dtype']}"
         yield [str(rank["host"]), device, str(rank["layers"]), *sizes, busy]
 
@@ -226,13 +226,12 @@ def _describe_network(machines: Mapping[str, Any]) -> str:
     return f"{text}."
 
 
-def _flatten_settings(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    for name, value in table.items():
-        if isinstance(value, dict):
-            yield from _flatten_settings(value, f"{prefix}{name}.")
-        elif value not in ("", []):
-            text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-            yield prefix + name, text
+def _format_settings(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for name, value in settings.items():
+        if value is None:
+            yield name, "none"
+        elif value not in ("", (), []):
+            yield name, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
 def _describe_status(
