@@ -27,6 +27,7 @@ import xxhash
 if __name__ == "__main__":
     sys.path.insert(0, "")
 
+from tests import forks
 from tests.app import pooled_runs as runs
 from tests.chaos import Cluster
 from tests.distributed.pool import Pool
@@ -248,23 +249,31 @@ def finetune(cluster, case, *words):
     ]
 
 
+def is_gpt(case):
+    return "--data.path=text.txt" in TRAINED.get(case, ())
+
+
 def resume(pool, folder, case, run=runs.run, **arguments):
     """Complete a stored run in ``folder``, and return its losses and the text that it has shown.
 
-    The ranks of a case of ``TRAINED`` call ``run``, with these further ``arguments``.
+    The built-in GPT is trained in the pool, whose ranks call ``run`` with these ``arguments``. The
+    samples of other runs may have changed, which only the command handles.
     """
     restore_files(folder, case)
-    if case not in FINETUNED:
+    if is_gpt(case):
         outcome, _ = pool.run(run, [], str(folder / case), True, **arguments)
         assert outcome.how == "complete", outcome.how
         return losses_of(folder / case), outcome.shown
+    if case not in FINETUNED:
+        done = forks.done("train", f"--resume={case}", cwd=folder, timeout=240)
+        return losses_of(folder / case), done.stdout + done.stderr
     words = ["--resume=run"]
     if case.startswith("rearranged"):  # With its short timeout, a busy machine would seem lost.
         words.append("--pipeline.deadline=60")
     with Cluster(folder / case) as cluster:
         machines = finetune(cluster, case, *words)
         cluster.completes(*machines)
-        return losses_of(cluster.run), machines[0].out.read_text()
+        return losses_of(cluster.run), machines[0].out.read_text() + machines[0].err.read_text()
 
 
 def lose_third_machine(cluster):

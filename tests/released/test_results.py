@@ -14,12 +14,20 @@ from tests.released.test_runs import ARCHIVES, RUNS, evaluate
 from thinwire.app import cli
 
 ROUNDING = 1e-4
+#: Today's rules give these runs another score, with the reason.
+OTHER_SCORES = {
+    ("126108d-models", "qwen3.5-lora"): "its chats are longer than the context, and cut otherwise",
+    ("126108d-models", "qwen3.5-full"): "its chats are longer than the context, and cut otherwise",
+    ("3cc7fdf6-models", "mxfp4-nf4"): "the experts keep their published values",
+}
 
 
 def read_results(archive, case):
-    """Return the release's score, which may be None, and the logits of each of its exports."""
+    """Return the release's score, or None if none counts, and the logits of each export."""
     entries = json.loads((results.RESULTS / f"{archive}.json").read_text())[case]
     score = entries.pop("score", None)
+    if (archive, case) in OTHER_SCORES:
+        score = None
     logits = {name: torch.tensor([*map(float, text.split())]) for name, text in entries.items()}
     if case == "new-pooler":  # The release's adapter has lacked the pooler of the trained model.
         logits["adapter"] = logits["original"]
@@ -29,6 +37,12 @@ def read_results(archive, case):
 def hash_run(run):
     """Return the digests of a run's files, except that in which ``eval`` stores its scores."""
     return state.hash_files(path for path in run.rglob("*") if path.name != "scores.jsonl")
+
+
+def check_score(score, stored_score):
+    assert math.isfinite(score)
+    if stored_score is not None:
+        assert score == pytest.approx(stored_score, abs=ROUNDING)
 
 
 def check_export(export, run, stored_logits):
@@ -47,10 +61,7 @@ def test_a_stored_run_has_the_results_of_its_release(archive, case, tmp_path):
         with contextlib.chdir(run.parent):
             assert cli.main(["export", run.name, *results.EXPORTS[name], f"--out={out}"]) == 0
         check_export(out, run, logits)
-    score = evaluate(run)["scores"][0]["loss"]
-    assert math.isfinite(score)
-    if stored_score is not None:
-        assert score == pytest.approx(stored_score, abs=ROUNDING)
+    check_score(evaluate(run)["scores"][0]["loss"], stored_score)
     assert hash_run(run) == digests
 
 
@@ -72,7 +83,7 @@ def test_the_commands_score_and_export_a_read_only_run(archive, case, tmp_path):
     for path in run, *run.rglob("*"):
         path.chmod(path.stat().st_mode & ~0o222)
     scored = forks.done("eval", run.name, *results.SCORE, cwd=run.parent)
-    assert results.read_score(scored.stdout) == pytest.approx(stored_score, abs=ROUNDING)
+    check_score(results.read_score(scored.stdout), stored_score)
     out = tmp_path / "export"
     forks.done("export", run.name, *results.EXPORTS["original"], f"--out={out}", cwd=run.parent)
     check_export(out, run, stored_logits["original"])

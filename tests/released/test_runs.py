@@ -58,12 +58,17 @@ def measure_distance(losses, stored_losses):
 def list_unrestored(resumed):
     """Return the names of the stored values that a rank has not held before its first step.
 
-    A rank may hold more, since an earlier release has not stored all that is stored today.
+    A rank may hold more, since an earlier release has not stored all that is stored today. It may
+    also leave a tied embedding to its one owner, which earlier releases kept on both ranks.
     """
+    embeddings = {}
+    for restored in resumed.restored_states:
+        embeddings |= {name: value for name, value in restored.items() if "embed" in name}
     names = []
     for stored, restored in zip(resumed.stored_states, resumed.restored_states, strict=True):
+        held = embeddings | restored
         # 126108d has built Qwen3.5 without its vision tower, and so without this prefix.
-        held = {name.replace(".language_model.", "."): x for name, x in restored.items()} | restored
+        held |= {name.replace(".language_model.", "."): value for name, value in held.items()}
         names += [name for name in stored if name not in held or held[name] != stored[name]]
     return names
 
@@ -134,7 +139,7 @@ def test_a_stored_run_resumes(archive, case, pool, tmp_path):
     if archive == NEWEST:
         assert CHANGED_SAMPLES not in resumed.shown, resumed.shown
         assert find_differences(resumed, case) == {}
-    elif case in store.FINETUNED:  # The other cases bypass the command, which shows this line.
+    elif not store.is_gpt(case):  # The pool bypasses the command, which shows this line.
         assert resumed.shown.count("resume: migrated") == 1, resumed.shown
     if (archive, case) == ("2b6fd98b", "finetune-mix"):  # It has never trained on some chats.
         assert CHANGED_SAMPLES in resumed.shown, resumed.shown
