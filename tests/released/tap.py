@@ -30,7 +30,7 @@ class Resumed:
         stored_states: The state of each rank in the checkpoint.
         restored_states: The state that each rank has held before its first step.
         rewritten: The files of the checkpoint that have had other bytes, or were gone, before the
-            first step, and those that have other bytes at the end.
+            first step, and those of its tensors that have other bytes at the end.
         batches: A digest of the samples of each step after the stop.
     """
 
@@ -55,7 +55,9 @@ def resume(pool, folder, case, fault=""):
     with mock.patch.object(forks, "command", partial(run_command, notes, fault)):
         losses, shown = store.resume(pool, folder, case, run_rank, notes=notes, fault=fault)
     restored_states = [json.loads(file.read_text()) for file in sorted(notes.glob("state-*"))]
-    rewritten = {path for path in list_changed_files(notes) if Path(path).exists()}
+    # A complete run deletes earlier shards, or takes their references out of their manifests.
+    changed = [path for path in list_changed_files(notes) if not path.endswith("manifest.json")]
+    rewritten = {path for path in changed if Path(path).exists()}
     for file in notes.glob("changed-*"):
         rewritten.update(json.loads(file.read_text()))
     batches = read_batches(notes)
