@@ -19,6 +19,9 @@ OTHER_SCORES = {
     ("126108d-models", "qwen3.5-lora"): "its chats are longer than the context, and cut otherwise",
     ("126108d-models", "qwen3.5-full"): "its chats are longer than the context, and cut otherwise",
     ("3cc7fdf6-models", "mxfp4-nf4"): "the experts keep their published values",
+    ("3cc7fdf6", "finetune-reasoning"): "its chats of several turns are written otherwise",
+    ("a89ab461", "finetune-replicas"): "the release has taken the last step instead of the best",
+    ("bea3ee4c", "finetune-replicas"): "the release has taken the last step instead of the best",
 }
 
 
@@ -50,16 +53,19 @@ def check_export(export, run, stored_logits):
     torch.testing.assert_close(logits, stored_logits, rtol=ROUNDING, atol=ROUNDING)
 
 
-@pytest.mark.long
+@pytest.mark.long_except("126108d-models-own-head-lora")
 @pytest.mark.parametrize(("archive", "case"), RUNS)
 def test_a_stored_run_has_the_results_of_its_release(archive, case, tmp_path):
     run = store.unpack(ARCHIVES[archive], tmp_path, case)
     digests = hash_run(run)
     stored_score, stored_logits = read_results(archive, case)
+    words = ["export", run.name]
+    if (archive, case) == ("a89ab461", "finetune-replicas"):  # It has exported the last step too.
+        words.append("--step=5")
     for name, logits in stored_logits.items():
         out = tmp_path / name
         with contextlib.chdir(run.parent):
-            assert cli.main(["export", run.name, *results.EXPORTS[name], f"--out={out}"]) == 0
+            assert cli.main([*words, *results.EXPORTS[name], f"--out={out}"]) == 0
         check_export(out, run, logits)
     check_score(evaluate(run)["scores"][0]["loss"], stored_score)
     assert hash_run(run) == digests

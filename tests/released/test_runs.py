@@ -123,7 +123,7 @@ def check_past(resumed):
         assert [name for name in unrestored if not name.startswith(REPLACEABLE)] == []
 
 
-@pytest.mark.long_except("69e97e5-delta", "2b6fd98b-finetune-mix")
+@pytest.mark.long_except("69e97e5-delta", "126108d-nf4")
 @pytest.mark.parametrize(("archive", "case"), RUNS)
 def test_a_stored_run_resumes(archive, case, pool, tmp_path):
     run = store.unpack(ARCHIVES[archive], tmp_path, case)
