@@ -173,7 +173,7 @@ def test_a_run_that_was_stored_without_a_bound_is_only_measured(words, tmp_path)
     one_process.train(tmp_path / "whole", [*words, "--plan.max-kl=none"])
     assert "nf4 weights cost" in one_process.train(tmp_path / "run", words, stop_at=3).shown
     settings = tmp_path / "run/config.toml"
-    settings.write_text(settings.read_text().replace("max_kl = 0.005\n", ""))
+    settings.write_text(settings.read_text().replace("max_kl = 0.005", 'max_kl = "none"'))
     shown = one_process.train(tmp_path / "run", [], resumed=True).shown
     assert "nf4 weights cost" not in shown
     assert losses(tmp_path / "run") == losses(tmp_path / "whole")
