@@ -80,7 +80,8 @@ def kill_at(moment):
 
         return mock.patch.object(owner, name, call)
 
-    changes = [(Path, "mkdir"), (Path, "replace"), (Path, "unlink"), (os, "fsync"), (os, "utime")]
+    changes = [(Path, "mkdir"), (Path, "replace"), (Path, "rename"), (Path, "unlink")]
+    changes += [(os, "fsync"), (os, "utime"), (os, "replace")]
     with contextlib.ExitStack() as patches, contextlib.suppress(Killed):
         for owner, name in changes:
             patches.enter_context(wrap(owner, name))
@@ -101,6 +102,24 @@ def test_a_migration_that_is_killed_at_any_moment_leaves_the_same_run(rules, tmp
         assert open_run(run) == opened
         assert before.items() <= read_files(run / EARLIER).items()
     assert moment > 10
+
+
+def test_a_run_has_its_model_s_files_at_any_moment_of_their_renewal(tmp_path):
+    for moment in itertools.count():
+        run = store(tmp_path / str(moment))
+        migration.migrate_folder(run)
+        for folder, names in (("model", ["config.json", "stale"]), (".new", ["config.json"])):
+            (run / folder).mkdir()
+            for name in names:
+                (run / folder / name).write_text(folder)
+        with kill_at(moment):
+            migration.renew_model_files(run, run / ".new")
+        assert StoredRun(run).kept_files
+        if not migration.has_outdated_model_files(run):
+            break
+    assert moment > 2
+    assert read_files(run / "model") == {"config.json": b".new"}
+    assert read_files(run / EARLIER / "model") == {"config.json": b"model", "stale": b"model"}
 
 
 @pytest.mark.parametrize(

@@ -33,8 +33,8 @@ from thinwire.app.runs.migration.folder import (
     read_saved_settings,
     read_settings,
     read_settings_file,
+    renew_model_files,
     replace_entries,
-    retire_model_files,
     update_entries,
 )
 from thinwire.app.runs.migration.run_file import FORMAT, RUN_FILE
@@ -72,7 +72,7 @@ __all__ = [
     "read_settings_file",
     "recall_held_out",
     "remove_secrets",
+    "renew_model_files",
     "replace_entries",
-    "retire_model_files",
     "update_entries",
 ]

@@ -28,6 +28,7 @@ from thinwire.utils.disk import patiently, write_atomically
 
 #: This folder has a run's earlier files, from its migration until its next checkpoint.
 EARLIER = ".before-migration"
+_RENEWED = "model-renewed"  # among them: the run has new files of its model
 
 
 # run.json
@@ -226,9 +227,21 @@ def has_own_model_layout(folder: Path) -> bool:
 
 def has_outdated_model_files(folder: Path) -> bool:
     """Return whether the copy lacks what today's samples need, such as the template's defaults."""
-    return read_earlier_format(folder) <= 5 and not (folder / EARLIER / KEPT).exists()
+    return read_earlier_format(folder) <= 5 and not (folder / EARLIER / _RENEWED).exists()
 
 
-def retire_model_files(folder: Path) -> None:
-    """Move an outdated copy to the earlier files, to make room for a new one. Raises OSError."""
-    patiently((folder / KEPT).rename, folder / EARLIER / KEPT)
+def renew_model_files(folder: Path, staging: Path) -> None:
+    """Move the files in ``staging`` into an outdated copy, and keep that. Raises OSError.
+
+    Each replaces an equivalent one atomically, so that the run always has its model's files.
+    """
+    kept = folder / KEPT
+    earlier = folder / EARLIER / KEPT
+    if not earlier.exists():
+        partial = shutil.copytree(kept, earlier.with_name(f".{KEPT}"), dirs_exist_ok=True)
+        patiently(partial.rename, earlier)
+    stale = [path for path in kept.iterdir() if not (staging / path.name).exists()]
+    shutil.copytree(staging, kept, copy_function=os.replace, dirs_exist_ok=True)
+    for path in filter(Path.is_file, stale):
+        path.unlink()
+    (folder / EARLIER / _RENEWED).touch()

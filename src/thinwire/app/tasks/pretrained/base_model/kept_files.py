@@ -76,8 +76,9 @@ def save_base_files(
                 base_files.add_stop_token(tokenizer.end_of_turn, trained, staging)
         try:
             if is_outdated:
-                migration.retire_model_files(folder)
-            patiently(staging.rename, folder / KEPT)
+                migration.renew_model_files(folder, staging)
+            else:
+                patiently(staging.rename, folder / KEPT)
         except OSError:
             if not (folder / KEPT).exists():  # else a machine that shares the folder was first
                 raise
