@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.released import interface
+from tests.released.test_runs import NEWEST
 
 #: Only the newest release has a snapshot.
-(SNAPSHOT,) = (json.loads(file.read_text()) for file in Path(__file__).parent.glob("*.json"))
+SNAPSHOT = json.loads(Path(__file__).with_name(f"{NEWEST}.json").read_text())
 #: These flags are accepted, but the help does not list them, since they name the default.
 UNLISTED = {"join": "--no-code"}
 #: Only a stored ``config.toml`` may still have this setting, and it has no effect there.
