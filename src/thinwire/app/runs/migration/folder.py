@@ -48,14 +48,14 @@ def create_entries(folder: Path, entries: Mapping[str, Any]) -> None:
 
 def update_entries(folder: Path, entries: Mapping[str, Any]) -> None:
     """Replace some entries, and keep all others and the format. Raises OSError or ConfigError."""
-    stored = run_file.read_stored(folder)
-    run_file.check_format(stored, folder)
-    run_file.write_stored(folder, stored | dict(entries))
+    copy_entries(folder, folder, entries)
 
 
 def copy_entries(original: Path, folder: Path, entries: Mapping[str, Any]) -> None:
     """Give the copy of a run the entries and the format of its original, with some replaced."""
-    run_file.write_stored(folder, run_file.read_stored(original) | dict(entries))
+    stored = run_file.read_stored(original)
+    run_file.check_format(stored, original)
+    run_file.write_stored(folder, stored | dict(entries))
 
 
 def replace_entries(folder: Path, entries: dict[str, Any]) -> None:
@@ -69,6 +69,8 @@ def replace_entries(folder: Path, entries: dict[str, Any]) -> None:
 def read_settings(folder: Path) -> Settings:
     """Return the settings of the run in ``folder`` by their dotted names. Raises ConfigError."""
     stored, number = _read_stored_settings(folder)
+    if number == FORMAT:  # Commands ask often, and today's runs need nothing of their model.
+        return stored
     return migrate_settings(stored, number, str(_read_model_config(folder).get("model_type")))
 
 
