@@ -7,6 +7,8 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from tests.forks import as_ranks, script
 from tests.models import saved
@@ -50,6 +52,37 @@ def test_the_example_of_replicas_ends_with_equal_weights(tmp_path: Path) -> None
     *epochs, last = example(tmp_path, 4, "replicas.py", "--epochs", "2")
     assert len(epochs) == 2
     assert last.startswith("equal weights in all replicas: True; 4.")
+
+
+def read_weights(checkpoint: Path) -> torch.Tensor:
+    """Return all weights of a distributed checkpoint, as the integers that have their bits."""
+    file = checkpoint.with_suffix(".pt")
+    dcp_to_torch_save(checkpoint, file)
+    weights = torch.load(file)["model"]
+    return torch.cat([weights[name].flatten() for name in sorted(weights)]).view(torch.int32)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_two_sites_learn_and_resume_within_a_round_as_if_unbroken(tmp_path: Path) -> None:
+    words = ["diloco.py", "--steps=70", "--sync-every=10", "--save-every=15"]
+    *whole, traffic = example(tmp_path, 4, *words, "--out=whole")
+    # The targets have a variance of 1, which is the loss of a model that has learned nothing.
+    assert float(whole[-1].split()[-1]) < 0.75 < float(whole[0].split()[-1])
+    # In each of seven rounds, both sites send 4 bits a parameter, and some scales and headers.
+    least = 7 * 2 * (33 * 256 + 257 * 16) / 2
+    assert least < int(traffic.split()[0].replace(",", "")) < 1.25 * least
+    weights = read_weights(tmp_path / "whole/site-0/70")
+    assert torch.equal(read_weights(tmp_path / "whole/site-1/70"), weights)
+
+    # The second site has failed while it saved step 60, so both must go back to step 45.
+    shutil.copytree(tmp_path / "whole", tmp_path / "cut", ignore=shutil.ignore_patterns("70*"))
+    (tmp_path / "cut/site-1/60/.metadata").unlink()
+    assert not torch.equal(*(read_weights(tmp_path / f"cut/site-{k}/45") for k in range(2)))
+    *resumed, _ = example(tmp_path, 4, *words, "--out=cut")
+    assert resumed == whole[3:]
+    for site in range(2):
+        assert torch.equal(read_weights(tmp_path / f"cut/site-{site}/70"), weights)
 
 
 @pytest.mark.parametrize(
