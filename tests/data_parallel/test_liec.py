@@ -86,7 +86,7 @@ def test_the_mean_model_less_the_residual_moves_as_in_sgd() -> None:
         for step, rate in enumerate([*rates, 0.0]):
             optimizer.param_groups[0]["lr"] = rate
             x.grad = gradient(rank, x.detach(), step)
-            part = reducer.state_dict()["server.0"]  # of the residual, which lies in parts
+            part = reducer.collect_state()["server.0"]  # of the residual, which lies in parts
             seen.append((x.detach().clone(), part, x.grad.clone()))
             reducer.reduce()
             optimizer.step()

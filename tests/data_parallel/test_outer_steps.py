@@ -192,8 +192,8 @@ def test_a_state_that_does_not_fit_is_refused_and_changes_nothing(name, value, m
     trained, fresh = Replica(), Replica()
     trained.train(2)
     with pytest.raises(ValueError, match=message):
-        fresh.steps.load_state_dict(trained.steps.state_dict() | {name: value})
-    assert fresh.steps.state_dict()["anchor.0"] == 0
+        fresh.steps.load_state_dict(trained.steps.collect_state() | {name: value})
+    assert fresh.steps.collect_state()["anchor.0"] == 0
 
 
 @pytest.mark.parametrize(

@@ -97,7 +97,7 @@ def sums_by_step(spec, rank, transport):
         means = torch.stack([p.grad.double().sum() for p in parameters])
         # A worker's residual will be divided by the replicas, and a server's is of the mean.
         held = torch.zeros(len(SIZES), dtype=torch.float64)
-        for name, residual in reducer.state_dict().items():
+        for name, residual in reducer.collect_state().items():
             role, _, number = name.partition(".")
             if role == "worker":
                 held[int(number)] += residual.double().sum() / transport.size
@@ -129,14 +129,14 @@ def one_bad(spec, bad, where, rank, transport):
         model.zero_grad()
         replicas.loss(model, rank, step).backward()
         assert not reducer.reduce()
-    before = reducer.state_dict()
+    before = reducer.collect_state()
     model.zero_grad()
     replicas.loss(model, rank, 3).backward()
     if rank == 1:
         gradient = [p.grad for p in model.parameters() if p.grad is not None][where]
         gradient[(-1,) * gradient.dim()] = bad
     skipped = reducer.reduce()
-    after = reducer.state_dict()
+    after = reducer.collect_state()
     grads = [p.grad for p in model.parameters() if p.grad is not None]
     model.zero_grad()
     replicas.loss(model, rank, 4).backward()

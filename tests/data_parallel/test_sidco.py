@@ -43,7 +43,7 @@ def test_a_state_with_the_stages_that_releases_have_stored_is_loaded(spec):
         reducer, parameters = make_reducer(spec, transport)
         take_step(reducer, parameters, seed=rank)
         stages = torch.tensor([3, 1, 1e9, 1.1, 1], dtype=torch.float64)
-        state = reducer.state_dict() | {f"adaption.{name}": stages for name in LAYERS}
+        state = reducer.collect_state() | {f"adaption.{name}": stages for name in LAYERS}
         _, expected = take_step(reducer, parameters, seed=2)
         reducer.load_state_dict(state)
         assert torch.equal(take_step(reducer, parameters, seed=2)[1], expected)

@@ -9,6 +9,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map_only
 
 import thinwire as tw
 from tests import forks
@@ -49,7 +50,9 @@ def replicated(rank, size, where, spec):
         optimizer.step()
         averages.end_step()
         if step == 2:
-            averages.load_state_dict({k: x.cpu() for k, x in averages.state_dict().items()})
+            averages.load_state_dict(
+                tree_map_only(torch.Tensor, torch.Tensor.cpu, averages.state_dict())
+            )
     averages.close()
     return weights(model)
 
@@ -130,7 +133,7 @@ def wrapped(rank, size, device, wrapper):
         backward(model, rank, step, device)
         optimizer.step()
         if step == 1:
-            state.load_state_dict({k: x.cpu() for k, x in state.state_dict().items()})
+            state.load_state_dict(tree_map_only(torch.Tensor, torch.Tensor.cpu, state.state_dict()))
     local = [getattr(p, "to_local", p.detach)() for p in model.parameters()]
     return torch.cat([x.detach().cpu().flatten() for x in local])
 

@@ -193,3 +193,14 @@ def resumed(rank: int, world: int, kind: str) -> bool:
     half = [r for r in range(world) if r % 2 == rank % 2]
     group = dist.new_group(half, use_local_synchronization=True)
     return same(whole_and_resumed(kind, rank, group=group))
+
+
+def read_state(exchange: Any) -> dict[str, Tensor]:
+    """Return the tensors within an exchange's ``state_dict``."""
+    ((tensors, *_),) = exchange.state_dict().values()
+    return tensors
+
+
+def edit_state(state: dict[str, Any], changes: dict[str, Tensor]) -> dict[str, Any]:
+    """Return a ``state_dict`` with other or further tensors."""
+    return {key: (tensors | changes, *rest) for key, (tensors, *rest) in state.items()}

@@ -164,7 +164,7 @@ def _unused(rank: int, world: int) -> list[tuple[bool, float]]:
     for step in range(4):
         ddp.zero_grad()
         ddp(x, use=step == 0 or (step == 3 and rank == 0)).backward()
-        held = state.state_dict()["worker.seldom"]
+        held = state.collect_state()["worker.seldom"]
         found.append((model.seldom.grad is not None, float(held.norm())))
     return found
 

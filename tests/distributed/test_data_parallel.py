@@ -67,10 +67,10 @@ def _bad_under_ddp(rank: int, world: int, spec: str) -> dict[str, Any]:
     for step in range(3):
         ddp.zero_grad()
         replicas.loss(ddp, rank, step).backward()
-    before = state.state_dict()
+    before = state.collect_state()
     ddp.zero_grad()
     (replicas.loss(ddp, rank, 3) * (torch.nan if rank == 0 else 1.0)).backward()
-    after = state.state_dict()
+    after = state.collect_state()
     return {
         "skipped": state.skipped,
         "same": all(torch.equal(before[k], after[k]) for k in before if k != "steps"),
@@ -387,7 +387,7 @@ def _wrong_states(rank: int, world: int) -> list[str]:
         )
 
     reducer = made()
-    good = reducer.state_dict()
+    good = reducer.collect_state()
     reducer.load_state_dict(good)
     found = []
     for wrong in (
@@ -402,7 +402,7 @@ def _wrong_states(rank: int, world: int) -> list[str]:
         with pytest.raises(ValueError, match=r".") as caught:
             reducer.load_state_dict(wrong)  # type: ignore[arg-type]
         found.append(str(caught.value))
-    assert all(torch.equal(v, good[k]) for k, v in reducer.state_dict().items())
+    assert all(torch.equal(v, good[k]) for k, v in reducer.collect_state().items())
     return found
 
 
@@ -476,8 +476,8 @@ def _fsdp_skips(rank: int, world: int) -> list[bool]:
         found.append(state.skipped)
     state.load_state_dict(saved)
     for wrong in (
-        {**saved, "calls": torch.tensor(-5)},
-        {**saved, "worker.99": torch.zeros(world, 3)},
+        replicas.edit_state(saved, {"calls": torch.tensor(-5)}),
+        replicas.edit_state(saved, {"worker.99.0": torch.zeros(world, 3)}),
     ):
         with pytest.raises(ValueError, match=r"calls|99"):
             state.load_state_dict(wrong)

@@ -16,7 +16,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import thinwire as tw
 from tests.distributed.pool import Pool
-from tests.distributed.replicas import same
+from tests.distributed.replicas import edit_state, read_state, same
 from thinwire.data_parallel.liec import LiecReducer
 from thinwire.utils import devices
 from thinwire.utils.errors import LinkError
@@ -162,7 +162,7 @@ def _resume(rank: int, world: int, shape: tuple[int, int], spec: str) -> None:
         for step in range(2, 4):
             _backward(model, rank, step)
     assert same([_gather_gradients(model) for model in models])
-    torch.testing.assert_close(first.state_dict(), second.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(read_state(first), read_state(second), rtol=0, atol=0)
 
 
 @pytest.mark.long
@@ -176,7 +176,7 @@ def _load(rank: int, world: int) -> None:
     model = _shard((2, 2))
     state = tw.compress_fsdp(model, FEEDBACK)
     _backward(model, rank)
-    saved = state.state_dict()
+    saved = read_state(state)
     for name, x in (
         ("replicas.1.worker.0", saved["replicas.1.worker.0"] * torch.nan),
         ("replicas.1.server.0", torch.zeros(3)),
@@ -184,17 +184,12 @@ def _load(rank: int, world: int) -> None:
         ("replicas.9.worker.0", torch.zeros(3)),
     ):
         with pytest.raises(ValueError, match=r"worker|server|replicas"):
-            state.load_state_dict({**saved, name: x})
-        torch.testing.assert_close(state.state_dict(), saved, rtol=0, atol=0)
-    earlier = {name: x for name, x in saved.items() if not name.startswith("replicas.")}
-    state.load_state_dict(earlier)
-    assert state.state_dict().keys() == earlier.keys()
-    _backward(model, rank)
-    assert state.state_dict().keys() == saved.keys()
+            state.load_state_dict(edit_state(state.state_dict(), {name: x}))
+        torch.testing.assert_close(read_state(state), saved, rtol=0, atol=0)
 
 
 @pytest.mark.long
-def test_a_state_may_lack_the_residuals_of_replicas_but_not_have_wrong_ones(pool: Pool) -> None:
+def test_wrong_residuals_of_replicas_are_refused(pool: Pool) -> None:
     pool.run(_load, world_size=4)
 
 
@@ -204,9 +199,10 @@ def _skip(rank: int, world: int, shape: tuple[int, int]) -> list[bool]:
     skipped = []
     states = []
     for is_bad in (False, True, False):
+        model.zero_grad()
         _backward(model, rank, scale=torch.nan if is_bad and rank == world - 1 else 1.0)
         skipped.append(state.skipped)
-        states.append({k: x for k, x in state.state_dict().items() if k != "calls"})
+        states.append({k: x for k, x in read_state(state).items() if k != "calls"})
     torch.testing.assert_close(states[0], states[1], rtol=0, atol=0)
     return skipped
 

@@ -10,6 +10,7 @@ from torch.distributed.fsdp import fully_shard
 
 import thinwire as tw
 from tests.distributed.pool import Pool
+from tests.distributed.replicas import read_state
 
 SIZES = (1, 3, 10, 64, 130)
 FEW_BITS = ["int1", "int2", "sign", "ef(sign)", "int2:group=row", "tile", "fp8", "dgc:0.01"]
@@ -86,11 +87,13 @@ def _partly_used(rank: int, world: int) -> bool:
     state = tw.compress_fsdp(model, "ef(int1)")
     x = torch.randn(2, 9, generator=torch.Generator().manual_seed(rank))
     model(x).backward()
-    before = state.state_dict()["worker.0"]
+    before = read_state(state)
     model.zero_grad()
     model.gain.requires_grad_(False)
     model(x).backward()
-    return bool(before.any()) and torch.equal(before, state.state_dict()["worker.0"])
+    after = read_state(state)
+    is_kept = torch.equal(before["worker.0.2"], after["worker.0.2"])
+    return is_kept and not torch.equal(before["worker.0.0"], after["worker.0.0"])
 
 
 def test_fsdp2_keeps_what_is_remembered_of_unused_parameters(pool: Pool) -> None:

@@ -186,6 +186,24 @@ def test_a_frozen_tied_parameter_gets_no_gradient(pool: Pool) -> None:
     assert pool.run(accumulate, True, world_size=4)[0] == [None] * 4
 
 
+def unfreeze(rank: int, world_size: int) -> None:
+    torch.manual_seed(5)
+    weight = nn.Parameter(torch.randn(VOCAB, DIM) * 0.3, requires_grad=False)
+    modules: dict[int, nn.Module] = {0: Tied(0, weight), 3: Tied(3, weight)}
+    stages, schedule, _ = build(rank, world_size, Case("1F1B", 4), modules)
+    tied = {"embedding": weight} if rank in (0, 3) else None
+    pipeline = tw.Pipeline(schedule, stages, tw.Plan("int8", "int8"), tied=tied, deadline=20)
+    weight.requires_grad_(True)
+    ids, x, y = batch(0)
+    with pytest.raises((ValueError, tw.PeerAborted), match="'embedding' was frozen when"):
+        pipeline.step(*((x,) if rank == 0 else ()), target=y, sample_ids=ids)
+
+
+@pytest.mark.long
+def test_a_tied_parameter_that_is_unfrozen_is_named(pool: Pool) -> None:
+    pool.run(unfreeze, world_size=4)
+
+
 class Pair:
     """An embedding and a head on two ranks that share their weight."""
 

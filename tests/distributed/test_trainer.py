@@ -19,7 +19,6 @@ from tests.models import families
 pytestmark = pytest.mark.long
 ROWS = [{"input_ids": ids, "labels": ids} for ids in families.tokens(96)]
 LENGTH = len(ROWS[0]["input_ids"])
-#: Plain SGD has no state, and Trainer saves that of the first rank's optimizer only.
 SETTINGS = {
     "max_steps": 7,
     "per_device_train_batch_size": 2,
@@ -32,6 +31,8 @@ SETTINGS = {
     "disable_tqdm": True,
     "ddp_timeout": 30,
 }
+#: Each rank has its own state of this optimizer.
+ADAM = {"optim": "adamw_torch", "learning_rate": 0.01, "gradient_accumulation_steps": 2}
 QUIET = {
     "trainer": {"logging_steps": 1, "include_num_input_tokens_seen": "all"},
     "accumulation": {"gradient_accumulation_steps": 2, "ddp_find_unused_parameters": False},
@@ -148,6 +149,23 @@ def by_hand(**options):
     return weights_of(model)
 
 
+def train_unfrozen(every, step):
+    """Return how far the last norm moves if it is unfrozen after a step, or before training."""
+    trainer = trainer_of("out")
+    weight = trainer.model.model.norm.weight.requires_grad_(False)
+    start = weight.clone()
+
+    def unfreeze(args, state, control, optimizer, **_):
+        if state.global_step == step:
+            optimizer.param_groups[0]["params"].append(weight.requires_grad_(True))
+
+    trainer.add_callback(callback(on_step_end=unfreeze))
+    tw.compress_trainer(trainer, sync_every=every)
+    weight.requires_grad_(step is None)
+    trainer.train()
+    return weight.detach() - start
+
+
 def train_all_cases(folder):
     found = {}
     for name, settings in QUIET.items():
@@ -162,9 +180,9 @@ def train_all_cases(folder):
         found["hand", name] = by_hand(**options)
         for order in ("before", "after"):
             asks = setting("on_step_end", (3, 3), "should_save", "should_evaluate")
-            trainer = trainer_of(f"{name}-{order}", gradient_accumulation_steps=2)
+            trainer = trainer_of(f"{name}-{order}", **ADAM)
             found[name, order] = trained(trainer, **{order: [asks]}, **options)
-        trainer = trainer_of("out", gradient_accumulation_steps=2)
+        trainer = trainer_of("out", **ADAM)
         found[name, "resumed"] = trained(trainer, resumed=f"{name}-after/checkpoint-3", **options)
     for name, (event, steps, flag, _) in STOPS.items():
         settings = {"max_steps": -1, "num_train_epochs": 1, "gradient_accumulation_steps": 2}
@@ -191,6 +209,10 @@ def train_all_cases(folder):
         trainer.args.greater_is_better = False
         trainer.compute_metrics = lambda _, trainer=trainer: {"epoch": trainer.state.epoch}
         found["best", every] = trained(trainer, sync_every=every)
+    found["unfrozen before"] = train_unfrozen(None, None)
+    found["unfrozen later"] = train_unfrozen(4, 2)
+    with pytest.raises(ValueError, match=r"'model\.norm\.weight' was frozen when DDP wrapped"):
+        train_unfrozen(None, 2)
     torch.save(found, folder / f"{dist.get_rank()}.pt")
 
 
@@ -259,6 +281,12 @@ def test_all_ranks_stop_at_one_step_with_the_average(ranks, case):
     step = STOPS[case][-1]
     assert [rank["stop", case]["steps"] for rank in ranks] == [step, step]
     assert_averaged(ranks, ("stop", case), "on_epoch_end", step)
+
+
+@pytest.mark.parametrize("case", ["unfrozen before", "unfrozen later"])
+def test_a_layer_that_is_unfrozen_after_compress_trainer_is_averaged(ranks, case):
+    assert ranks[0][case].any()
+    assert_equal(*(rank[case] for rank in ranks))
 
 
 def test_rounds_end_by_time(ranks):

@@ -7,14 +7,16 @@ step can be discarded, and every bucket's state is what it was before.
 from __future__ import annotations
 
 import collections
+import copy
 import functools
 import hashlib
 import json
 import logging
+import math
 import struct
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import torch
 import xxhash
@@ -24,12 +26,14 @@ from thinwire import reference_hashes
 from thinwire.codecs.tile import Tile
 from thinwire.data_parallel.exchanges import Averaging, Call, Exchange, Member, Peers, exchange
 from thinwire.data_parallel.exchanges.base import Outcome, Steps
+from thinwire.data_parallel.placements import get_sharding, local
+from thinwire.data_parallel.rank_state import read_count
 from thinwire.native import triton_use
 from thinwire.utils import devices
 from thinwire.utils.spec import respell_spec
 
-#: A checked state to continue from: the number of steps begun, and the buckets.
-Prepared = tuple[int, dict[int, Averaging]]
+#: Divides tensors into fragments, and returns their numbers.
+Divide = Callable[[Sequence[Tensor]], Sequence[Sequence[int]]]
 #: The most values in a bucket, unless a single tensor has more.
 BUCKET = 1 << 20
 #: From so many values on, Triton's kernels code an exchange; a CPU needs some 50 ms for as many.
@@ -86,6 +90,18 @@ class Averaged(NamedTuple):
     messages: list[Any]
 
 
+class _Kind(NamedTuple):
+    """What the tensors of a bucket have in common.
+
+    A tensor that several ranks of a replica hold must be coded alike on all of them. So it shares
+    no bucket with shards, which differ between these ranks.
+    """
+
+    dtype: torch.dtype
+    device: torch.device
+    sharding: tuple[int, ...]
+
+
 class Flow:
     """Buckets in flight: starting one advances those before it by a round."""
 
@@ -117,13 +133,17 @@ class Flow:
 class Averager:
     """Averages ``tensors`` over ``peers``.
 
-    ``tensors``: names, each with an example of the tensor's shape, dtype and device. ``settings``:
-    further JSON values by name that must be equal on all ranks. ``fragments``: numbers of tensors
-    that can be averaged apart from the others.
+    ``tensors``: names, each with an example of the tensor's shape, dtype and device. Of a
+    DTensor, this rank's shard is averaged. ``settings``: further JSON values by name that must be
+    equal on all ranks. ``divide``: makes ``fragments``, which can be averaged apart and share no
+    bucket.
 
     The constructor is collective: ranks compare their arguments, and all of them raise the same
     ValueError if these differ.
     """
+
+    #: Whether the means go to the devices of their tensors, or stay where they were coded.
+    uploads_means = True
 
     def __init__(
         self,
@@ -133,37 +153,50 @@ class Averager:
         seed: int = 0,
         bucket: int = BUCKET,
         settings: Mapping[str, Any] | None = None,
-        fragments: Sequence[Sequence[int]] | None = None,
+        divide: Divide | None = None,
     ) -> None:
         self.peers, self.exchange, self._seed = peers, exchange, seed
-        self._fragments = [range(len(tensors))] if fragments is None else fragments
-        self._members = [
-            Member(name, number, tuple(x.shape)) for number, (name, x) in enumerate(tensors)
-        ]
-        self._like = [(work_dtype(x.dtype), x.device) for _, x in tensors]
-        values = collections.Counter[torch.device]()
-        for _, x in tensors:
-            values[x.device] += x.numel()
-        #: Where the tensors of each device are coded.
-        self._coded_on = {d: coding_device(exchange, d, count) for d, count in values.items()}
+        self._divide = divide
         if not isinstance(bucket, int) or bucket < 1:
             raise ValueError(f"bucket={bucket!r} is no number of values")
+        self._drop_state()
+        self.set_tensors(tensors)
         self._compare(tensors, {"bucket": bucket, **(settings or {})})
-        self._buckets: dict[int, Averaging] = {}
-        self._bucket_of: dict[int, tuple[int, ...]] = {}
-        self._unassigned: dict[str, Tensor] = {}  # state of tensors that are in no bucket now
-        self._flow = Flow()
         self._steps = self._settled = 0  # begun and ended, including discarded ones
         self._generation, self._active = peers.generation, _among(exchange, peers)
         self._size = bucket
         self._spent = {"wall_s": 0.0, "cpu_s": 0.0}
         self.optimizer: torch.optim.Optimizer | None = None
 
+    def _drop_state(self) -> None:
+        self._buckets: dict[int, Averaging] = {}
+        self._bucket_of: dict[int, tuple[int, ...]] = {}
+        self._unassigned: dict[str, Tensor] = {}  # state of tensors that are in no bucket now
+        self._flow = Flow()
+
+    def set_tensors(self, tensors: Sequence[tuple[str, Tensor]]) -> None:
+        """Average these tensors from the next step on. State stays with the tensor of its name."""
+        self._dissolve(list(self._buckets))
+        examples = [x for _, x in tensors]
+        self.fragments = self._divide(examples) if self._divide else [range(len(tensors))]
+        self._members = [
+            Member(name, number, tuple(local(x).shape)) for number, (name, x) in enumerate(tensors)
+        ]
+        self._kinds = [_Kind(work_dtype(x.dtype), x.device, get_sharding(x)) for x in examples]
+        # Uneven shards count as even ones, so that all ranks of a replica form the same buckets.
+        self._sizes = [x.numel() // math.prod(get_sharding(x)) for x in examples]
+        values = collections.Counter[torch.device]()
+        for kind, size in zip(self._kinds, self._sizes, strict=True):
+            values[kind.device] += size
+        coded_on = {device: coding_device(self.exchange, device, n) for device, n in values.items()}
+        #: Where each tensor is coded.
+        self.homes = [coded_on[kind.device] for kind in self._kinds]
+
     def _compare(self, tensors: Sequence[tuple[str, Tensor]], settings: Mapping[str, Any]) -> None:
         names = [name for name, _ in tensors]
         if len(set(names)) != len(names):
             raise ValueError("two tensors have the same name")
-        described = [[name, str(x.dtype), list(x.shape)] for name, x in tensors]
+        described = [[name, str(x.dtype), list(local(x).shape)] for name, x in tensors]
         digest = hashlib.sha256(json.dumps(described).encode()).hexdigest()
         own = {
             "exchange": str(self.exchange),
@@ -183,19 +216,19 @@ class Averager:
 
     def split(self, numbers: Iterable[int] | None = None) -> list[list[int]]:
         """Split the tensors with these numbers (None: all, fragment by fragment) into buckets of
-        one dtype and device, in order."""
+        one kind, in order."""
         if numbers is None:
-            return [bucket for fragment in self._fragments for bucket in self.split(fragment)]
+            return [bucket for fragment in self.fragments for bucket in self.split(fragment)]
         buckets: list[list[int]] = []
-        open_buckets: dict[tuple[torch.dtype, torch.device], tuple[list[int], int]] = {}
+        open_buckets: dict[_Kind, tuple[list[int], int]] = {}
         for number in numbers:
-            like, numel = self._like[number], self._members[number].numel
-            if like not in open_buckets or open_buckets[like][1] + numel > self._size:
-                open_buckets[like] = [], 0
-                buckets.append(open_buckets[like][0])
-            members, size = open_buckets[like]
+            kind, numel = self._kinds[number], self._sizes[number]
+            if kind not in open_buckets or open_buckets[kind][1] + numel > self._size:
+                open_buckets[kind] = [], 0
+                buckets.append(open_buckets[kind][0])
+            members, size = open_buckets[kind]
             members.append(number)
-            open_buckets[like] = members, size + numel
+            open_buckets[kind] = members, size + numel
         return buckets
 
     def begin(self) -> None:
@@ -214,8 +247,8 @@ class Averager:
         if self._generation != self.peers.generation:
             self._generation = self.peers.generation
             self._active = _among(self.exchange, self.peers)
-            self.adopt((self._settled, {}))
-            self._bucket_of = {}
+            self._steps = self._settled
+            self._drop_state()
             self.form()
 
     def add(self, bucket: int, numbers: Sequence[int], tensors: Sequence[Tensor | None]) -> None:
@@ -229,7 +262,7 @@ class Averager:
         call, averaging = Call(bucket, seed, self._steps), self._bucket(bucket, tuple(numbers))
         if self.optimizer is not None:
             averaging.learning_rate = float(self.optimizer.param_groups[0]["lr"])
-        tensors = devices.move_all(tensors, self._coded_on[self._like[numbers[0]][1]])
+        tensors = devices.move_all(tensors, self.homes[numbers[0]])
         self._flow.begin(bucket, averaging.average(tensors, call))
 
     def finish(self) -> Averaged:
@@ -240,9 +273,9 @@ class Averager:
         for bucket, outcome in self._flow.outcomes.items():
             for index, number in enumerate(self._bucket_of[bucket]):
                 mean = None if outcome.means is None else outcome.means[index]
-                means[number] = (
-                    None if mean is None else devices.upload(mean, self._like[number][1])
-                )
+                if mean is not None and self.uploads_means:
+                    mean = devices.upload(mean, self._kinds[number].device)
+                means[number] = mean
                 present[number] = outcome.present[index]
         finite = all(outcome.means is not None for outcome in self._flow.outcomes.values())
         return Averaged(finite, means, present, [])
@@ -258,16 +291,18 @@ class Averager:
         ``value`` returns a tensor by its number, as ``add`` takes it. ``message``: a JSON value to
         send along, unless it is None on all ranks.
         """
-        own = None if fragment is None else set(self._fragments[fragment])
+        own = None if fragment is None else set(self.fragments[fragment])
         began = time.perf_counter(), time.thread_time()
 
         def once() -> Averaged:
             self.begin()
+            finish_comparison = self.compare_tensors()
             replies = list if message is None else self.peers.tell(message)
             for bucket, numbers in enumerate(self.split()):
                 if own is None or numbers[0] in own:
                     self.add(bucket, numbers, [value(n) for n in numbers])
             averaged = self.finish()._replace(messages=replies())
+            finish_comparison()
             if self.exchange.averages == "parameters":  # only neighbours have seen a bad value
                 return averaged._replace(finite=all(self.peers.tell(averaged.finite)()))
             return averaged
@@ -276,6 +311,13 @@ class Averager:
         self._spent["wall_s"] += time.perf_counter() - began[0]
         self._spent["cpu_s"] += time.thread_time() - began[1]
         return averaged
+
+    def compare_tensors(self) -> Callable[[], None]:
+        """Begin to check that all ranks still have the same tensors, if they can have changed.
+
+        Returns a function that ends the check.
+        """
+        return lambda: None
 
     def take_timers(self) -> dict[str, float]:
         """Return the seconds spent in ``average`` since the last call: wall time, and this thread's
@@ -320,19 +362,24 @@ class Averager:
     def _form(self, bucket: int, numbers: tuple[int, ...]) -> None:
         """Create a bucket of these tensors; state that other buckets had for them moves along."""
         averaging, taken = self._new_bucket(numbers), set(numbers)
-        for other in [b for b, of in self._bucket_of.items() if b == bucket or taken & set(of)]:
-            self._unassigned |= _copy_state(self._buckets.pop(other).state())
-            del self._bucket_of[other]
-        averaging.load(_copy_state(averaging.state()) | self._unassigned)
-        for name in averaging.state():
-            self._unassigned.pop(name, None)
+        self._dissolve([b for b, of in self._bucket_of.items() if b == bucket or taken & set(of)])
+        if self._unassigned:
+            averaging.load(_copy_state(averaging.state()) | self._unassigned)
+            for name in averaging.state():
+                self._unassigned.pop(name, None)
         self._buckets[bucket], self._bucket_of[bucket] = averaging, numbers
+
+    def _dissolve(self, buckets: Iterable[int]) -> None:
+        """Remove buckets, and keep their state for those that get their tensors."""
+        for bucket in buckets:
+            self._unassigned |= _copy_state(self._buckets.pop(bucket).state())
+            del self._bucket_of[bucket]
 
     def _new_bucket(self, numbers: Sequence[int]) -> Averaging:
         """Create the state of a bucket of these tensors."""
-        dtype, device = self._like[numbers[0]]
         members = [self._members[n] for n in numbers]
-        return self._active.averaging(members, dtype, self._coded_on[device], self.peers)
+        dtype = self._kinds[numbers[0]].dtype
+        return self._active.averaging(members, dtype, self.homes[numbers[0]], self.peers)
 
     def form(self) -> None:
         """Create the buckets of ``split``."""
@@ -348,45 +395,49 @@ class Averager:
             state |= _copy_state(averaging.state())
         return state
 
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Continue from the ``state_dict`` of this rank.
+    def load_state_dict(self, state: Mapping[str, Tensor], fits_ranks: bool = True) -> None:
+        """Continue from the ``state_dict`` of this rank; without ``fits_ranks``, from its step.
 
         Raises ValueError, with nothing changed, if it is of other tensors, another exchange,
         another rank or another number of ranks.
         """
-        self.adopt(self.prepared(state))
+        self.adopt(self.prepared(state, fits_ranks))
 
-    def prepared(self, state: Mapping[str, Tensor]) -> Prepared:
-        """Check ``state`` as ``load_state_dict`` does, and return it in the form that ``adopt``
-        takes."""
+    def prepared(self, state: Mapping[str, Tensor], fits_ranks: bool = True) -> Self:
+        """Return a copy that has loaded ``state``, for ``adopt``. This averager does not change."""
         self._follow_group()
-        steps = read_count(state, "steps")
+        other = copy.copy(self)
+        other.fill(state, fits_ranks)
+        return other
+
+    def fill(self, state: Mapping[str, Tensor], fits_ranks: bool) -> None:
+        """Load ``state`` into new buckets. After a ValueError, the averager is of no use."""
+        self._drop_state()
+        self.count_from(read_count(state, "steps"))
         state = _upgrade_state(state, self._members)
         spec = state.get("spec")
-        expected = {"steps", "spec"}
         if spec is None or spec.dtype != torch.uint8:
             raise ValueError("the state has no 'spec': it was not saved by a gradient exchange")
         saved_spec = bytes(spec.cpu().contiguous().numpy()).decode("utf-8", "replace")
         if respell_spec(saved_spec, exchange) != str(self.exchange):
             raise ValueError(f"the state is of {saved_spec[:80]!r}, not of {str(self.exchange)!r}")
-        buckets = {}
-        for bucket, numbers in enumerate(self.split()):
-            buckets[bucket] = self._new_bucket(numbers)
-            buckets[bucket].load(state)
-            expected |= set(buckets[bucket].state())
+        self.form()
+        if not fits_ranks:
+            return
+        expected = {"steps", "spec"}
+        for averaging in self._buckets.values():
+            averaging.load(state)
+            expected |= set(averaging.state())
         unknown = sorted(set(state) - expected)
         if unknown:
             raise ValueError(
                 f"the state has {unknown[0]!r}, which {self.exchange} does not use at rank "
                 f"{self.peers.rank} of {self.peers.size}"
             )
-        return steps, buckets
 
-    def adopt(self, prepared: Prepared) -> None:
-        """Continue from a state that ``prepared`` returned."""
-        (self._steps, self._buckets), self._unassigned = prepared, {}
-        self._settled = self._steps
-        self._bucket_of = {b: tuple(numbers) for b, numbers in enumerate(self.split())}
+    def adopt(self, prepared: Self) -> None:
+        """Continue from a result of ``prepared``."""
+        vars(self).update(vars(prepared))
 
 
 def _upgrade_state(state: Mapping[str, Tensor], members: Sequence[Member]) -> dict[str, Tensor]:
@@ -414,16 +465,6 @@ def hash_tensors(tensors: Iterable[Tensor]) -> str:
     for x in tensors:
         hashed.update(x.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
     return hashed.hexdigest()
-
-
-def read_count(state: Mapping[str, Tensor], name: str) -> int:
-    """Return the counter ``name`` of a saved state; raises ValueError if there is none."""
-    if not isinstance(state, Mapping) or not all(isinstance(x, Tensor) for x in state.values()):
-        raise ValueError("a state is a dictionary of tensors")
-    count = state.get(name)
-    if count is None or count.dtype != torch.int64 or count.dim() or not 0 <= int(count) < 1 << 53:
-        raise ValueError(f"the state has no {name!r}: it was saved by something else")
-    return int(count)
 
 
 def _copy_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -7,11 +7,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers
-from thinwire.utils.internal import Internal
+from thinwire.data_parallel.rank_state import pack_state, unpack_state
+from thinwire.data_parallel.trained import ParameterAverager
+from thinwire.utils.internal import Internal, internal
 
 
 class Replicating(ABC):
@@ -75,7 +76,7 @@ class Replicating(ABC):
     def common(self) -> dict[str, Tensor]:
         """Return the state that is equal on all replicas, from which a joining replica can start.
 
-        The result maps names of ``state_dict`` to tensors, which are not copies. With local steps
+        The result maps names to tensors, which are not copies. With local steps
         it has the weights of the last exchange and the outer momentum. If it is empty, a joining
         replica needs the model and the optimizer's state instead.
         """
@@ -84,20 +85,16 @@ class Replicating(ABC):
     def regroup(self, done: int, is_new: bool) -> None:  # noqa: B027  as above
         """Continue after step ``done`` in a group that replicas have joined, maybe this one."""
 
+    @internal
     @abstractmethod
-    def state_dict(self) -> dict[str, Tensor]:
-        """Return this rank's state, such as residuals, as plain tensors by name."""
+    def collect_state(self) -> dict[str, Tensor]:
+        """Return copies of this rank's state, such as residuals, as plain tensors by name."""
 
+    @internal
     @abstractmethod
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Restore this rank's state.
-
-        Args:
-            state: The result of :meth:`state_dict` on the same rank.
-
-        Raises:
-            ValueError: If the state does not fit. Nothing is changed in that case.
-        """
+    def restore_state(self, state: Mapping[str, Tensor]) -> None:
+        """Continue from ``collect_state``; raises ValueError, with nothing changed, if it does not
+        fit."""
 
     @abstractmethod
     def report(self) -> dict[str, Any]:
@@ -113,10 +110,16 @@ class Replicating(ABC):
 
 
 class Averages(Replicating):
-    """The base class of methods that use a single ``Averager``."""
+    """The base class of methods that use a single averager."""
 
-    def __init__(self, averager: Averager) -> None:
-        self.averager: Internal[Averager] = averager
+    def __init__(self, averager: ParameterAverager) -> None:
+        self.averager: Internal[ParameterAverager] = averager
+
+    @property
+    @internal
+    def trained_parameters(self) -> list[nn.Parameter]:
+        """The parameters that are averaged."""
+        return self.averager.parameters
 
     @property
     def agrees(self) -> bool:
@@ -140,11 +143,37 @@ class Averages(Replicating):
     def regroup(self, done: int, is_new: bool) -> None:
         self.averager.count_from(done)
 
-    def state_dict(self) -> dict[str, Tensor]:
+    def collect_state(self) -> dict[str, Tensor]:
         return self.averager.state_dict()
 
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        self.averager.load_state_dict(state)
+    def restore_state(self, state: Mapping[str, Tensor], fits_ranks: bool = True) -> None:
+        self.averager.load_state_dict(state, fits_ranks)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of this rank's state, such as residuals. Call it between two steps.
+
+        With local steps, it also has the parameters of the last exchange and the outer momentum.
+        It waits for an exchange that runs in the background.
+
+        Returns:
+            A dictionary whose only key names the global rank, so that the states of all ranks can
+            be in one checkpoint of ``torch.distributed.checkpoint``. ``torch.save`` accepts it too.
+        """
+        return pack_state(self.collect_state(), [self.peers], self.averager.model.shards)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore this rank's state. All ranks must load theirs, from the same checkpoint.
+
+        If the group had another size, a warning says so, and the residuals begin anew.
+
+        Args:
+            state: The result of :meth:`state_dict` on the same rank.
+
+        Raises:
+            ValueError: If the state is of another rank, shard, model or exchange. Nothing is
+                changed in that case.
+        """
+        self.restore_state(*unpack_state(state, [self.peers], self.averager.model.shards))
 
     def report(self) -> dict[str, Any]:
         return self.averager.report()

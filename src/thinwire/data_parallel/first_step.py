@@ -1,4 +1,4 @@
-"""Calls somebody before the next step of any optimizer."""
+"""Calls somebody before the steps of any optimizer."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import threading
 import weakref
 from typing import Any, Protocol
 
+import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -34,7 +35,8 @@ class _Waiting:
         with self._lock:
             self._objects.add(waiting)
             if not self._hooked:
-                register_optimizer_step_pre_hook(self._before_step)
+                # A script may compile its optimizer's step.
+                register_optimizer_step_pre_hook(torch.compiler.disable(self._before_step))
                 self._hooked = True
 
     def discard(self, waiting: Waiting) -> None:

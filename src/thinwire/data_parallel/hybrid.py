@@ -1,9 +1,10 @@
-"""The compressed all-reduce between the replicas of an FSDP2 module (hybrid sharding, HSDP)."""
+"""The compressed all-reduce between the replicas of an FSDP2 group (hybrid sharding, HSDP)."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
+import torch
 from torch import Tensor
 
 from thinwire.data_parallel.averager import work_dtype
@@ -12,25 +13,27 @@ from thinwire.data_parallel.exchanges.base import Averaging, Call, Member
 
 
 class ReplicaMean:
-    """Averages this rank's shards of module ``number`` over ``peers``, which hold the same ones.
+    """Averages this rank's shards of group ``number`` over ``peers``, which hold the same ones.
 
-    ``averaging`` has the residuals. It is None until the sizes of the gradients are known.
+    Shards go by the indices of their parameters in the group.
     """
 
     def __init__(self, peers: Peers, number: int, exchange: Requantized) -> None:
         self.peers = peers
         self._number = number
         self._exchange = exchange
-        self.averaging: Averaging | None = None
+        self._averaging = self._make_averaging({}, torch.empty(0))
+        self._idle: dict[str, Tensor] = {}  # the residuals of shards that have no gradient now
 
-    def average(self, shards: Sequence[Tensor], like: Tensor, seed: int) -> list[Tensor] | None:
+    def average(self, shards: Mapping[int, Tensor], like: Tensor, seed: int) -> list[Tensor] | None:
         """Return the means of 1-D ``shards``, or None on all replicas if a value is not finite.
 
         ``like`` has the dtype and device of the shards, of which there may be none.
         """
-        averaging = self._update_averaging([len(shard) for shard in shards], like)
+        self._update_averaging({index: len(shard) for index, shard in shards.items()}, like)
         self.peers.begin_step()
-        steps = averaging.average(shards, Call(self._number, seed, self.peers.step))
+        call = Call(self._number, seed, self.peers.step)
+        steps = self._averaging.average(list(shards.values()), call)
         while True:
             try:
                 next(steps)
@@ -38,34 +41,45 @@ class ReplicaMean:
                 means: list[Tensor] | None = end.value.means
                 return means
 
-    def restore(self, state: Mapping[str, Tensor]) -> Averaging:
-        """Return an averaging with these residuals; raises ValueError if they do not fit."""
-        workers = [x for name, x in state.items() if name.startswith("worker.")]
-        sizes = [state.get(f"worker.{i}", x).numel() for i, x in enumerate(workers)]
-        averaging = self._make_averaging(sizes, next(iter(state.values())))
-        if state.keys() != averaging.state().keys():
+    def commit(self) -> None:
+        self._averaging.commit()
+
+    def discard(self) -> None:
+        self._averaging.discard()
+
+    def collect_state(self) -> dict[str, Tensor]:
+        """Return copies of the residuals."""
+        return {name: x.clone() for name, x in self._idle.items()} | self._averaging.state()
+
+    def restored(self, state: Mapping[str, Tensor], sizes: Mapping[int, int]) -> ReplicaMean:
+        """Return a copy with these residuals, for a group whose shards have these ``sizes``.
+
+        Raises ValueError if they do not fit.
+        """
+        other = ReplicaMean(self.peers, self._number, self._exchange)
+        other._idle = dict(state)
+        sizes = {index: size for index, size in sizes.items() if f"worker.{index}" in state}
+        other._update_averaging(sizes, next(iter(state.values()), torch.empty(0)))
+        if other._idle:
             raise ValueError(
-                f"the residuals of 'replicas.{self._number}' do not fit {self._exchange} "
-                f"among {self.peers.size} replicas"
+                f"the state has 'replicas.{self._number}.{min(other._idle)}', which "
+                f"{self._exchange} does not use among {self.peers.size} replicas"
             )
-        averaging.load(state)
-        return averaging
+        return other
 
-    def _update_averaging(self, sizes: list[int], like: Tensor) -> Averaging:
-        """Return the averaging for shards of ``sizes``, and keep that of the most gradients."""
-        previous = self.averaging or self._make_averaging([], like)
-        previous_sizes = [member.numel for member in previous.members]
+    def _update_averaging(self, sizes: Mapping[int, int], like: Tensor) -> None:
+        """Average shards of these ``sizes`` from now on. Each keeps its residual, if it has one."""
+        previous = self._averaging
+        has_shards = [member.number for member in previous.members] == list(sizes)
         is_in_place = (previous.dtype, previous.device) == (work_dtype(like.dtype), like.device)
-        if sizes == previous_sizes and is_in_place:
-            return previous
-        averaging = self._make_averaging(sizes, like)
-        if sizes == previous_sizes:  # The residuals were restored on another device.
-            averaging.load(previous.state())
-        # With fewer gradients, some parameters were not used, and the residuals wait for them.
-        if (len(sizes), sum(sizes)) >= (len(previous_sizes), sum(previous_sizes)):
-            self.averaging = averaging
-        return averaging
+        if has_shards and is_in_place:
+            return
+        residuals = self._idle | previous.state()
+        self._averaging = self._make_averaging(sizes, like)
+        zeros = self._averaging.state()
+        self._averaging.load(zeros | residuals)
+        self._idle = {name: x for name, x in residuals.items() if name not in zeros}
 
-    def _make_averaging(self, sizes: Sequence[int], like: Tensor) -> Averaging:
-        members = [Member(str(index), index, (size,)) for index, size in enumerate(sizes)]
+    def _make_averaging(self, sizes: Mapping[int, int], like: Tensor) -> Averaging:
+        members = [Member(str(index), index, (size,)) for index, size in sizes.items()]
         return self._exchange.averaging(members, work_dtype(like.dtype), like.device, self.peers)

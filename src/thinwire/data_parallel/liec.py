@@ -19,8 +19,10 @@ from torch.optim import Optimizer
 
 from thinwire.data_parallel.averager import Averaged
 from thinwire.data_parallel.exchanges import Exchange, Liec, exchange
-from thinwire.data_parallel.reducer import GradientReducer, Group, Params, flat, put
-from thinwire.data_parallel.synchronize import average_buffers, find_module, local
+from thinwire.data_parallel.model import Params
+from thinwire.data_parallel.placements import local
+from thinwire.data_parallel.reducer import GradientReducer, Group, flat, put
+from thinwire.data_parallel.synchronize import average_buffers
 from thinwire.utils import devices
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import Named
@@ -58,23 +60,29 @@ class LiecReducer(GradientReducer):
         optimizer: Optimizer,
         **options: Any,
     ) -> None:
-        self._module, self._optimizer = find_module(params), optimizer
+        self._optimizer = optimizer
         super().__init__(params, group, spec, **options)
-        if len(self._rates()) < len(self.trained_parameters):
-            raise ValueError("the optimizer lacks some of the parameters")
+        self._rates()  # This raises an error if the optimizer lacks a parameter.
         self.square_norm = 0.0
         self._united_s = 0.0
 
     def _rates(self) -> list[float]:
-        """Return the learning rate of each parameter that the optimizer has."""
+        """Return the learning rate of each parameter."""
         rates = {id(p): float(g["lr"]) for g in self._optimizer.param_groups for p in g["params"]}
-        return [rates[id(p)] for p in self.trained_parameters if id(p) in rates]
+        for position, parameter in zip(
+            self.averager.positions, self.trained_parameters, strict=True
+        ):
+            if id(parameter) not in rates:
+                name = self.averager.model.get_name(position)
+                raise ValueError(f"the optimizer lacks some of the parameters, such as {name!r}")
+        return [rates[id(p)] for p in self.trained_parameters]
 
     def gradient_scales(self, scale: float) -> list[float]:
         return [scale / (rate or 1.0) for rate in self._rates()]
 
     def average_gradients(self, scale: float, message: Any) -> Averaged:
         devices.refuse_graph_capture()
+        self.averager.add_unfrozen()
         # A DTensor's norm covers all its shards, which must be clipped alike.
         gradients = [
             p.grad if isinstance(p.grad, DTensor) else flat(p.grad) for p in self.trained_parameters
@@ -119,7 +127,8 @@ class LiecReducer(GradientReducer):
 
     def _apart(self) -> dict[str, Tensor]:
         """Return by name all in which the ranks' models and optimizers may differ."""
-        tensors = {} if self._module is None else dict(self._module.named_buffers())
+        module = self.averager.model.module
+        tensors = {} if module is None else dict(module.named_buffers())
         for number, parameter in enumerate(self.trained_parameters):
             tensors[f"parameter {number}"] = local(parameter.detach())
             for name, x in self._optimizer.state.get(parameter, {}).items():

@@ -16,38 +16,30 @@ local updates (Koloskova et al. 2020).
 
 from __future__ import annotations
 
+import functools
 import itertools
+import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import (
-    Averaged,
-    Averager,
-    coding_device,
-    hash_tensors,
-    read_count,
-    work_dtype,
-)
+from thinwire.codecs.finite import are_finite
+from thinwire.data_parallel.averager import Averaged, hash_tensors
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, exchange
 from thinwire.data_parallel.exchanges.local import check_rounds, suits_local_steps
 from thinwire.data_parallel.first_step import WAITING
-from thinwire.data_parallel.reducer import (
-    FEEDBACK,
-    Group,
-    Params,
-    check_seed,
-    flat,
-    make_peers,
-    to_model,
-)
+from thinwire.data_parallel.model import Model, Params, to_model
+from thinwire.data_parallel.outer import OuterOptimizer
+from thinwire.data_parallel.placements import local, sum_over_mesh
+from thinwire.data_parallel.rank_state import add_prefix, read_count, select_prefix
+from thinwire.data_parallel.reducer import FEEDBACK, Group, check_seed, make_peers
 from thinwire.data_parallel.synchronize import average_buffers, broadcast, say_broadcast
+from thinwire.data_parallel.trained import ParameterAverager
 from thinwire.network import Transport
 from thinwire.utils.background import Background
 from thinwire.utils.devices import refuse_graph_capture
@@ -66,11 +58,15 @@ class LocalSteps(Averages):
 
     Creating an instance is collective. All ranks start from the parameters with which the inner
     optimizer takes its first step, or from those of :meth:`load_state_dict`. If these differ
-    between ranks, all ranks start from those of the first rank.
+    between ranks, all ranks start from those of the first rank. A frozen parameter is left out
+    until all ranks unfreeze it, which they must do in the same round.
 
-    In addition to the memory of the exchange, it keeps two copies of the parameters in float32 or
-    float64, or three with ``overlap``. The copies are on the device where the exchange is encoded,
-    which is usually the host.
+    A replica may be sharded by FSDP2 or by tensor parallelism. Each rank then averages its own
+    shards, and ``group`` has the ranks that hold the same shards in the other replicas.
+
+    In addition to the memory of the exchange, it keeps two copies of this rank's parameters in
+    float32 or float64, or three with ``overlap``. The copies are on the device where the exchange
+    is encoded, which is usually the host.
 
     Args:
         params: The model, or its parameters. If you pass the module, ``module.parameters()`` or
@@ -94,7 +90,7 @@ class LocalSteps(Averages):
             message is large. The fragments are exchanged in turn, each once in ``every`` steps.
             It must divide ``every``.
         seconds: If given, a round ends after this many seconds unless it has already ended after
-            ``every`` steps, so that a slow machine takes fewer steps.
+            ``every`` steps, so that a slow machine takes fewer steps. Shards do not support it.
         weighted: Whether to weight each rank's progress by the ``samples`` passed to :meth:`step`.
         seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
         deadline: The timeout in seconds for each message, and for the ranks to connect.
@@ -104,8 +100,9 @@ class LocalSteps(Averages):
         skipped: Whether the last exchange was discarded because parameters were not finite.
 
     Raises:
-        ValueError: If ``every``, ``lr``, ``momentum`` or ``seconds`` is out of range.
-        SpecError: If ``spec`` is invalid or cannot average local steps, or if ``overlap`` or
+        ValueError: If ``every``, ``lr``, ``momentum`` or ``seconds`` is out of range, or if the
+            ranks of ``group`` hold different shards.
+        SpecError: If ``spec`` is invalid or cannot average these local steps, or if ``overlap`` or
             ``fragments`` does not fit ``every``.
 
     Example::
@@ -151,14 +148,17 @@ class LocalSteps(Averages):
         check_rounds(every, overlap, fragments)
         if seconds is not None and not (isinstance(seconds, int | float) and seconds > 0):
             raise ValueError(f"seconds={seconds} is no time that a round can take")
-        self._model = to_model(params)
-        self._names = [name for name, _ in self._model.trained]
-        self.trained_parameters: Internal[list[Tensor]] = [p for _, p in self._model.trained]
-        self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
+        model = to_model(params)
+        if seconds is not None and model.mesh is not None:
+            raise ValueError(
+                "seconds does not work on shards, whose ranks would end a round at different "
+                "steps; leave it out"
+            )
+        self._own_ids = {id(parameter) for _, parameter in model.parameters}
         self._interval, self._overlap = every // fragments, overlap
         self.overlaps = overlap > 0 or fragments > 1
         self._seconds = None if seconds is None else seconds / fragments
-        self._weighted, self._weight, self._rounds = weighted, 1.0, 0
+        self._weighted, self._rounds = weighted, 0
         check_seed(seed)
         if not suits_local_steps(gradient_exchange):
             raise SpecError(f"{gradient_exchange} cannot average local steps; use {FEEDBACK}")
@@ -173,45 +173,19 @@ class LocalSteps(Averages):
             "fragments": fragments,
             "seconds": seconds,
             "weighted": weighted,
-            "buffers": sorted(self._buffers()),
+            "buffers": sorted(_get_buffers(model)),
         }
-        self._fragments = _fragments([p.numel() for p in self.trained_parameters], fragments)
-        values = sum(p.numel() for p in self.trained_parameters)
-        #: Where each parameter's copies are. On the host, the outer step is the same on all ranks.
-        self._homes = [
-            p.device
-            if isinstance(p, DTensor)
-            else coding_device(gradient_exchange, p.device, values)
-            for p in self.trained_parameters
-        ]
-        super().__init__(
-            Averager(
-                self._examples(),
-                peers,
-                gradient_exchange,
-                seed,
-                settings=settings,
-                fragments=self._fragments,
-            )
+        divide = functools.partial(_divide, count=fragments)
+        averager = ParameterAverager(
+            model, peers, gradient_exchange, seed, settings=settings, divide=divide
         )
+        averager.uploads_means = False
+        super().__init__(averager)
+        self.outer: Internal[OuterOptimizer] = OuterOptimizer(averager, lr, momentum, nesterov)
         self._underway: Background[Averaged] | None = None
-        #: By number the parameters as they were when the exchange began whose result is due.
-        self._starts: dict[int, Tensor] = {}
         self._waited = 0.0
-        self.averager.form()
         self.restart()
-
-    def _examples(self) -> list[tuple[str, Tensor]]:
-        """Return by name a tensor like each parameter, on the device of its copies."""
-        return [
-            (name, p if home == p.device else torch.empty_like(p, device=home))
-            for (name, p), home in zip(self._model.trained, self._homes, strict=True)
-        ]
-
-    def _buffers(self) -> dict[str, Tensor]:
-        """Return the module's current buffers by name; some modules replace theirs."""
-        module = self._model.module
-        return {} if module is None else dict(module.named_buffers())
+        WAITING.add(self)
 
     def restart(self, done: int = 0) -> None:
         """Reset the outer momentum, and start over from the inner optimizer's next step.
@@ -222,49 +196,63 @@ class LocalSteps(Averages):
             done: The number of inner steps taken so far.
         """
         self.wait()
-        self._starts = {}
-        self._copy_anchors()
-        self._momenta = [torch.zeros_like(a) for a in self.anchors]
-        self._last_buffers = {name: x.clone() for name, x in self._buffers().items()}
+        self.outer.reset()
+        self._copy_buffers()
         self.steps_taken: Internal[int] = done
         self._samples = 0.0
         self._begin_round()
         self.skipped = self._compared = False
-        WAITING.add(self)
+        self._has_started = False
+        #: The names of unfrozen parameters whose anchors the ranks have not compared yet.
+        self._uncompared: list[str] = []
 
-    def _copy_anchors(self) -> None:
-        """Copy the parameters as the common start of the next local steps."""
-        self.anchors: Internal[list[Tensor]] = [*map(_wide, self.trained_parameters, self._homes)]
+    def _copy_buffers(self) -> None:
+        buffers = _get_buffers(self.averager.model)
+        self._last_buffers = {name: x.clone() for name, x in buffers.items()}
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """If ``optimizer`` is the inner one, take the current parameters as the start.
+        """If ``optimizer`` is the inner one, take parameters as the start before it changes them.
 
-        Weights may have been loaded until now, but not later.
+        Weights may have been loaded until its first step, but not later.
         """
-        own_ids = {id(p) for p in self.trained_parameters}
-        if any(id(p) in own_ids for group in optimizer.param_groups for p in group["params"]):
-            self._copy_anchors()
-            WAITING.discard(self)
+        groups = optimizer.param_groups
+        if not any(id(p) in self._own_ids for group in groups for p in group["params"]):
+            return
+        if not self._has_started:
+            self.outer.reset()
+        # torch's get_state_dict takes a step at a learning rate of 0, before weights are loaded.
+        if all(group.get("lr") == 0 for group in groups):
+            return
+        self._has_started = True
+        self._add_unfrozen()
+
+    def _add_unfrozen(self) -> None:
+        unfrozen = self.averager.find_unfrozen()
+        if unfrozen:
+            self.set_positions(self.averager.positions + unfrozen)
+            self._uncompared += self.averager.names[-len(unfrozen) :]
+
+    @internal
+    def set_positions(self, positions: Sequence[int]) -> None:
+        """Average the parameters at these positions of the model from now on."""
+        self.wait()
+        self.averager.set_positions(positions)
+        self.outer.match_averager()
 
     def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
         return self.step(last, samples)
 
     def common(self) -> dict[str, Tensor]:
-        return {
-            f"{kind}.{name}": x
-            for name, *both in zip(self._names, self.anchors, self._momenta, strict=True)
-            for kind, x in zip(("anchor", "momentum"), both, strict=True)
-        }
+        return self.outer.get_common()
 
-    @torch.no_grad()
     def regroup(self, done: int, is_new: bool) -> None:
         super().regroup(done, is_new)
-        WAITING.discard(self)
-        self.steps_taken, self._compared = done, True
+        self.steps_taken = done
+        self._has_started = self._compared = True
         self._begin_round()
-        for parameter, anchor in zip(self.trained_parameters, self.anchors, strict=True):
-            if is_new:
-                parameter.copy_(anchor)
+        if is_new:
+            self._uncompared = []
+            self.outer.set_parameters(self.averager.names)
 
     def leave_out(self, steps: int) -> None:
         """Count steps that other ranks may take but this rank does not.
@@ -296,14 +284,21 @@ class LocalSteps(Averages):
         Returns:
             Whether an exchange was completed in this call. With ``overlap``, this is the call that
             applies the result, not the one that starts the exchange.
+
+        Raises:
+            ValueError: If a parameter was added to the module, or unfrozen on some ranks only.
         """
         refuse_graph_capture()  # also between exchanges, since a replay would count no step
         self.steps_taken += 1
         self._since += 1
         self._samples += samples
         is_due = now or self.is_round_due()
+        self._add_unfrozen()  # A loop may update its parameters without one of torch's optimizers.
+        if is_due or not self._compared:
+            with self.peers.shared():
+                self.averager.model.refuse_added()
         exchanged = False
-        if self._starts and (is_due or self._since >= self._overlap):
+        if self.outer.starts and (is_due or self._since >= self._overlap):
             self.wait()
             self._continue()
             exchanged = True
@@ -314,12 +309,12 @@ class LocalSteps(Averages):
                 self._synchronize_start()
             fragment = None if now else self._next_fragment()
             self._begin_round()
+            self.outer.note_frozen()
             if self._overlap and not now:
                 self._begin(fragment)
                 return exchanged
-            samples, self._samples = self._samples, 0.0
             began = time.perf_counter()
-            averaged = self._averaged(fragment, samples)
+            averaged = self._averaged(fragment, *self._end_round(fragment))
             self._waited += time.perf_counter() - began
             self._apply(averaged, fragment)
             if self._last_buffers and (now or not fragment):
@@ -342,7 +337,7 @@ class LocalSteps(Averages):
     def _next_fragment(self) -> int:
         """Return the number of the fragment whose turn it is."""
         self._rounds = self._rounds + 1 if self._seconds else self.steps_taken // self._interval
-        return self._rounds % len(self._fragments)
+        return self._rounds % len(self.averager.fragments)
 
     def _synchronize_start(self) -> None:
         """Make ranks that started from other parameters than the first one start from the first
@@ -350,31 +345,57 @@ class LocalSteps(Averages):
 
         Their local steps so far are lost.
         """
-        WAITING.discard(self)
+        self._has_started = True
         steps = torch.tensor(self.steps_taken)
-        tensors: dict[str, Tensor] = dict(self._model.parameters)
+        tensors: dict[str, Tensor] = dict(self.averager.model.parameters)
         if self._seconds is None:  # else a slow rank may have taken fewer
             tensors = {"the number of steps": steps, **tensors}
-        tensors |= dict(zip(self._names, self.anchors, strict=True))
-        tensors |= {f"momentum of {n}": x for n, x in zip(self._names, self._momenta, strict=True)}
+        tensors |= self.outer.anchors | add_prefix("momentum of ", self.outer.momenta)
         # buffers that have changed are statistics of each replica's data
-        constant = {n: x for n, x in self._buffers().items() if _same(x, self._last_buffers.get(n))}
-        names = broadcast(self.peers, tensors | {f"buffer {n}": x for n, x in constant.items()})
+        buffers = _get_buffers(self.averager.model)
+        constant = {n: x for n, x in buffers.items() if _same(x, self._last_buffers.get(n))}
+        names = broadcast(self.peers, tensors | add_prefix("buffer ", constant))
         say_broadcast(self.peers, names, len(tensors))
-        trained = zip(self._names, self.trained_parameters, self.anchors, strict=True)
-        for name, parameter, anchor in trained:
-            if name in names:
-                parameter.copy_(anchor)
+        self.outer.set_parameters(self.outer.anchors.keys() & names)
         self.steps_taken = int(steps)
         self._compared = True
 
-    def _averaged(self, fragment: int | None, samples: float, message: Any = None) -> Averaged:
+    def _list_names(self, fragment: int | None) -> list[str]:
+        """Return the names of a fragment's parameters, or of all."""
+        names = self.averager.names
+        return names if fragment is None else [names[n] for n in self.averager.fragments[fragment]]
+
+    def _end_round(self, fragment: int | None) -> tuple[float, bool]:
+        """Return the replica's samples in this round, and whether another of its shards has failed.
+
+        If a shard is not finite, the exchanges of all shards must be discarded. Their ranks agree
+        on that here, since an exchange in the background can't use the mesh of the training.
+        """
+        samples, self._samples = self._samples, 0.0
+        model = self.averager.model
+        if model.mesh is None:
+            return samples, False
+        parameters = dict(model.parameters)
+        is_finite = are_finite(local(parameters[name]) for name in self._list_names(fragment))
+        samples, failures = sum_over_mesh([samples, float(not is_finite)], model.mesh)
+        return samples, failures > 0
+
+    def _averaged(
+        self, fragment: int | None, samples: float, has_failed: bool, message: Any = None
+    ) -> Averaged:
+        def get_sent(number: int, weight: float) -> Tensor | None:
+            name = self.averager.names[number]
+            return self.outer.compute_progress(name, math.nan if has_failed else weight)
+
         def once() -> Averaged:
-            if self._weighted:
-                self._weight = self.peers.weight_of(samples)
-            return self.averager.average(self._sent, message, fragment)
+            weight = self.peers.weight_of(samples) if self._weighted else 1.0
+            averaged = self.averager.average(lambda n: get_sent(n, weight), message, fragment)
+            if self._uncompared:  # They differ if the first step was not a torch optimizer's.
+                broadcast(self.peers, {name: self.outer.anchors[name] for name in self._uncompared})
+            return averaged
 
         averaged = self.peers.attempt(once)
+        self._uncompared = []
         self.averager.settle(averaged.finite)
         return averaged
 
@@ -382,25 +403,19 @@ class LocalSteps(Averages):
         """Move the common parameters of a fragment, or of all, and continue from there."""
         self.messages = []
         self._move_anchors(averaged)
-        numbers = range(len(self.anchors)) if fragment is None else self._fragments[fragment]
-        for number in range(len(self.anchors)) if self.skipped else numbers:
-            self.trained_parameters[number].copy_(self.anchors[number])
+        self.outer.set_parameters(self._list_names(None if self.skipped else fragment))
 
     def _begin(self, fragment: int | None) -> None:
         """Begin an exchange that goes on while the next steps compute."""
-        assert fragment is not None
-        self._starts = {
-            n: self.trained_parameters[n].detach().to(self._homes[n], copy=True)
-            for n in self._fragments[fragment]
-        }
-        if not self._starts:
+        self.outer.mark_starts(self._list_names(fragment))
+        if not self.outer.starts:
             return
-        message, samples = self.message, self._samples
-        self._samples = 0.0
+        samples, has_failed = self._end_round(fragment)
+        message = self.message
 
         def exchange() -> Averaged:
             with torch.no_grad(), self.peers.shared():
-                return self._averaged(fragment, samples, message)
+                return self._averaged(fragment, samples, has_failed, message)
 
         self._underway = Background(exchange)
 
@@ -417,107 +432,53 @@ class LocalSteps(Averages):
 
     def _continue(self) -> None:
         """Go on from the common parameters and what was learned since the exchange began."""
-        for number, anchor in enumerate(self.anchors):
-            parameter = self.trained_parameters[number]
-            if self.skipped:
-                parameter.copy_(anchor)
-            elif number in self._starts:
-                now = _wide(parameter, anchor.device)
-                parameter.copy_(now.sub_(self._starts[number]).add_(anchor))
-        self._starts = {}
+        if self.skipped:
+            self.outer.set_parameters(self.averager.names)
+        else:
+            self.outer.rebase_parameters()
+        self.outer.starts = {}
 
     def _move_anchors(self, averaged: Averaged) -> None:
         self.skipped = not averaged.finite
-        for number, mean in enumerate(averaged.means):
-            if averaged.finite and averaged.present[number] and mean is not None:
-                self._move(number, mean)
-
-    def _sent(self, number: int) -> Tensor | None:
-        """Return the parameter's change since the last exchange, or None if it has been frozen.
-
-        Gossip sends the changed parameter instead.
-        """
-        parameter = self.trained_parameters[number]
-        value = self._starts.get(number, parameter)
-        # the parameter's value then, which in half precision differs from the anchor
-        start = self.anchors[number].to(parameter.dtype).to(self.anchors[number].dtype)
-        change = (start - value.detach().to(start.device)).mul_(self._weight)
-        if self._gossips:
-            return flat(start - change)
-        return flat(change) if parameter.requires_grad or bool(change.any()) else None
-
-    def _move(self, number: int, mean: Tensor) -> None:
-        anchor, momentum = self.anchors[number], self._momenta[number]
-        mean = anchor - mean.view(anchor.shape) if self._gossips else mean.view(anchor.shape)
-        momentum.mul_(self._momentum).add_(mean)
-        change = mean + momentum * self._momentum if self._nesterov else momentum
-        anchor.sub_(change * self._lr)
+        if averaged.finite:
+            self.outer.step(averaged)
 
     def _synchronize_buffers(self) -> None:
         """Average the buffers of all ranks, or restore those of the last exchange if they are not
         finite."""
-        buffers = self._buffers()
+        buffers = _get_buffers(self.averager.model)
         if self.skipped or not average_buffers(self.peers, buffers):
             for name, x in buffers.items():
                 x.copy_(self._last_buffers.get(name, x))
-        self._last_buffers = {name: x.clone() for name, x in buffers.items()}
+        self._copy_buffers()
 
-    def state_dict(self) -> dict[str, Tensor]:
-        """Return this rank's state, after waiting for an exchange that runs in the background.
-
-        Returns:
-            Plain tensors by name. They include the parameters of the last exchange, the outer
-            momentum, the number of steps, and the state of the exchange, such as residuals.
-        """
+    def collect_state(self) -> dict[str, Tensor]:
         self.wait()
-        state = {f"exchange.{k}": v for k, v in self.averager.state_dict().items()}
-        state |= {name: x.clone() for name, x in self.common().items()}
-        state |= {f"start.{self._names[n]}": x.clone() for n, x in self._starts.items()}
+        state = self.outer.collect_state() | add_prefix("exchange.", self.averager.state_dict())
+        for name, x in self._last_buffers.items():
+            state[f"buffer.{name}"] = x.clone(memory_format=torch.contiguous_format)
         if self._weighted:
             state["samples"] = torch.tensor(self._samples, dtype=torch.float64)
+        # With overlap, this says how the result that is due will be applied.
+        state["skipped"] = torch.tensor(self.skipped)
         return state | {"steps": torch.tensor(self.steps_taken)}
 
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Restore this rank's state.
-
-        Args:
-            state: The result of :meth:`state_dict` on the same rank.
-
-        Raises:
-            ValueError: If the state does not match the parameters or the exchange. Nothing is
-                changed in that case.
-        """
+    def restore_state(self, state: Mapping[str, Tensor], fits_ranks: bool = True) -> None:
         steps = read_count(state, "steps")
-        expected = {"steps", "samples", *self.common()}
-        for key, x in self.common().items():
-            if key not in state or state[key].shape != x.shape:
-                raise ValueError(f"the state has no {key!r} of shape {tuple(x.shape)}")
-            if state[key].dtype != x.dtype or not state[key].isfinite().all():
-                raise ValueError(f"{key!r} holds no finite numbers of {x.dtype}")
-        starts = {}
-        for number, parameter in enumerate(self.trained_parameters):
-            key = f"start.{self._names[number]}"  # of an exchange whose result was due later
-            if key in state:
-                expected.add(key)
-                starts[number] = state[key].to(self._homes[number])
-                if state[key].shape != parameter.shape or state[key].dtype != parameter.dtype:
-                    raise ValueError(f"{key!r} is not of the parameter's shape and dtype")
-        unknown = [k for k in state if k not in expected and not k.startswith("exchange.")]
-        if unknown:
-            raise ValueError(f"the state has {unknown[0]!r}, which LocalSteps does not use")
-        inner = {
-            k.removeprefix("exchange."): v for k, v in state.items() if k.startswith("exchange.")
-        }
         self.wait()
-        self.averager.load_state_dict(inner)
-        self._starts = starts
-        for key, x in self.common().items():
-            x.copy_(state[key])
+        averager = self.averager.prepared(select_prefix("exchange.", state), fits_ranks)
+        own = ("steps", "samples", "skipped", "exchange", "buffer")
+        outer_state = {key: x for key, x in state.items() if key.partition(".")[0] not in own}
+        self.outer.restore_state(outer_state, averager)
+        self.averager.adopt(averager)
+        self._last_buffers |= select_prefix("buffer.", state)
         self.steps_taken = steps
-        self._compared = self._gossips  # With gossip, the replicas are meant to differ.
         self._samples = float(state.get("samples", 0.0))
+        self.skipped = bool(state.get("skipped", False))
+        self._has_started = True
+        self._compared = self._gossips  # With gossip, the replicas are meant to differ.
+        self._uncompared = []
         self._begin_round()
-        WAITING.discard(self)
 
     def take_timers(self) -> dict[str, float]:
         """Return the time spent averaging since the last call, and reset the timers.
@@ -539,9 +500,10 @@ class LocalSteps(Averages):
             super().close()  # else the thread still uses the transport, and ends with the process
 
 
-def _fragments(sizes: Sequence[int], count: int) -> list[list[int]]:
-    """Divide tensors of these ``sizes`` into as many runs of about equal size; some may be empty,
-    where others are large."""
+def _divide(tensors: Sequence[Tensor], count: int) -> list[list[int]]:
+    """Divide tensors into as many runs of about equal size; some may be empty, where others are
+    large. A DTensor counts whole, so that all ranks of a replica divide alike."""
+    sizes = [x.numel() for x in tensors]
     fragments: list[list[int]] = [[] for _ in range(count)]
     for number, end in enumerate(itertools.accumulate(sizes)):
         middle = end - sizes[number] / 2
@@ -549,8 +511,11 @@ def _fragments(sizes: Sequence[int], count: int) -> list[list[int]]:
     return fragments
 
 
-def _wide(parameter: Tensor, device: torch.device) -> Tensor:
-    return parameter.detach().to(device, work_dtype(parameter.dtype), copy=True)
+def _get_buffers(model: Model) -> dict[str, Tensor]:
+    """Return the module's current buffers by name; some modules replace theirs."""
+    if model.module is None:
+        return {}
+    return {name: local(x) for name, x in model.module.named_buffers()}
 
 
 def _same(x: Tensor, before: Tensor | None) -> bool:

@@ -12,12 +12,15 @@ import torch
 from torch import nn
 
 from thinwire.codecs.finite import are_finite
-from thinwire.data_parallel.averager import BUCKET, Averager
+from thinwire.data_parallel.averager import BUCKET
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange
 from thinwire.data_parallel.group import ReplicaGroup
-from thinwire.data_parallel.reducer import Group, Params, check_seed, connect, flat, put, to_model
-from thinwire.data_parallel.synchronize import begin_alike, local
+from thinwire.data_parallel.model import Params, is_trained, to_model
+from thinwire.data_parallel.placements import local
+from thinwire.data_parallel.reducer import Group, check_seed, connect, flat, put
+from thinwire.data_parallel.synchronize import begin_alike
+from thinwire.data_parallel.trained import ParameterAverager
 from thinwire.network import Transport
 from thinwire.utils.devices import refuse_graph_capture
 from thinwire.utils.errors import SpecError
@@ -51,13 +54,10 @@ class ParameterExchange(Averages):
             )
         check_seed(seed)
         model = to_model(params)
-        self._parameters = [parameter for _, parameter in model.trained]
-        local_parts = [(name, local(p)) for name, p in model.trained]
         if not isinstance(group, ReplicaGroup):
             group = ReplicaGroup(connect(group, transport, deadline), deadline, keep_going)
         self._group = group
-        super().__init__(Averager(local_parts, group, parameter_exchange, seed, bucket))
-        self.averager.form()
+        super().__init__(ParameterAverager(model, group, parameter_exchange, seed, bucket))
         begin_alike(group, model.parameters, model.module)
 
     @property
@@ -67,16 +67,18 @@ class ParameterExchange(Averages):
 
     @property
     def reducer(self) -> StepAgreement:
-        return StepAgreement(self.peers, self._parameters)
+        return StepAgreement(self.peers, [p for _, p in self.averager.model.parameters])
 
     @torch.no_grad()
     def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
         refuse_graph_capture()
         with self.peers.shared():
-            averaged = self.averager.average(lambda n: flat(self._parameters[n]))
+            self.averager.model.refuse_added()
+            self.averager.add_unfrozen()
+            averaged = self.averager.average(lambda n: flat(self.trained_parameters[n]))
             self.skipped = not averaged.finite
             self.averager.settle(not self.skipped)
-        for parameter, mean in zip(self._parameters, averaged.means, strict=True):
+        for parameter, mean in zip(self.trained_parameters, averaged.means, strict=True):
             if not self.skipped and mean is not None:
                 target = local(parameter)
                 target.copy_(mean.view(target.shape))
@@ -110,7 +112,7 @@ class StepAgreement:
         with self._peers.shared():
             replies = self._peers.attempt(once)
         if not all(is_finite for is_finite, _ in replies):
-            for parameter in self._parameters:
+            for parameter in filter(is_trained, self._parameters):
                 put(parameter, None)
         return [value for _, value in replies]
 

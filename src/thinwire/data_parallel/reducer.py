@@ -6,8 +6,7 @@ backward pass, which the hooks of DDP and FSDP2 miss; see docs/library/data-para
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import torch
 import torch.distributed as dist
@@ -15,10 +14,13 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from thinwire.codecs.base import saturated
-from thinwire.data_parallel.averager import BUCKET, Averaged, Averager
+from thinwire.data_parallel.averager import BUCKET, Averaged
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange_of_gradients
-from thinwire.data_parallel.synchronize import begin_alike, find_module, local
+from thinwire.data_parallel.model import Params, to_model
+from thinwire.data_parallel.placements import local
+from thinwire.data_parallel.synchronize import begin_alike
+from thinwire.data_parallel.trained import ParameterAverager
 from thinwire.network import Transport, TransportError
 from thinwire.network.gloo_group import MissingRankError
 from thinwire.network.tls.group import make_transport
@@ -30,7 +32,6 @@ from thinwire.utils.internal import Internal, internal
 DEFAULT = "int4:symmetric,round=stochastic"
 #: For sums of gradients, such as momentum or the progress of local steps.
 FEEDBACK = "ef(int4:symmetric)"
-Params = nn.Module | Iterable[nn.Parameter] | Iterable[tuple[str, nn.Parameter]]
 Group = dist.ProcessGroup | Peers | None
 
 
@@ -43,7 +44,8 @@ class GradientReducer(Averages):
 
     Args:
         params: A module, its parameters, or (name, parameter) pairs as ``named_parameters`` yields
-            them. They must be the same on all ranks. Names make checkpoints readable.
+            them. They must be the same on all ranks. Frozen ones are left out until all ranks
+            unfreeze them.
         group: The process group of the replicas. If None, the default process group is used.
         spec: The exchange that averages the gradients; see docs/library/data-parallelism.md.
             Default: ``"int4:symmetric,round=stochastic"``.
@@ -84,11 +86,8 @@ class GradientReducer(Averages):
         self.exchange = self.parse_exchange(spec)
         check_seed(seed)
         model = to_model(params)
-        self.trained_parameters: Internal[list[nn.Parameter]] = [p for _, p in model.trained]
-        local_parts = [(name, local(p)) for name, p in model.trained]
         peers = make_peers(group, transport, deadline)
-        super().__init__(Averager(local_parts, peers, self.exchange, seed, bucket))
-        self.averager.form()
+        super().__init__(ParameterAverager(model, peers, self.exchange, seed, bucket))
         begin_alike(self.peers, model.parameters, model.module)
 
     parse_exchange: Internal[Any] = staticmethod(exchange_of_gradients)
@@ -129,7 +128,8 @@ class GradientReducer(Averages):
             True if the optimizer's step must be skipped. The result is the same on all ranks.
 
         Raises:
-            ValueError: If ``scale`` is not a positive, finite number.
+            ValueError: If ``scale`` is not a positive, finite number, or if a parameter was added
+                to the module, or unfrozen on some ranks only.
             LinkError: If another rank can no longer be reached.
             PeerAborted: If another rank has aborted. The message gives its reason.
         """
@@ -155,8 +155,11 @@ class GradientReducer(Averages):
         refuse_graph_capture()
         if not 0 < scale < float("inf"):
             raise ValueError(f"scale={scale}: a loss is multiplied by a positive number")
-        gradients, scales = [p.grad for p in self.trained_parameters], self.gradient_scales(scale)
         with self.peers.shared():
+            self.averager.model.refuse_added()
+            self.averager.add_unfrozen()
+            gradients = [p.grad for p in self.trained_parameters]
+            scales = self.gradient_scales(scale)
             averaged = self.averager.average(lambda n: flat(gradients[n], scales[n]), message)
             for parameter, mean, is_present, of_mean in zip(
                 self.trained_parameters, averaged.means, averaged.present, scales, strict=True
@@ -179,33 +182,6 @@ class GradientReducer(Averages):
         """
         self.averager.settle(counts)
         self.skipped = not counts
-
-
-class Model(NamedTuple):
-    """Distinct parameters, each with a name, and their module if it is known."""
-
-    parameters: list[tuple[str, nn.Parameter]]
-    module: nn.Module | None
-
-    @property
-    def trained(self) -> list[tuple[str, nn.Parameter]]:
-        """The parameters that need a gradient; none if a whole stage is frozen."""
-        return [(name, p) for name, p in self.parameters if p.requires_grad]
-
-
-def to_model(params: Params) -> Model:
-    """Return the parameters that ``params`` stands for; raises ValueError if there are none."""
-    module = find_module(params)
-    distinct: dict[int, tuple[str, nn.Parameter]] = {}
-    items = params.named_parameters() if isinstance(params, nn.Module) else params
-    for number, item in enumerate(items):
-        name, parameter = item if isinstance(item, tuple) else (str(number), item)
-        if not isinstance(parameter, nn.Parameter):
-            raise ValueError(f"{name!r} is a {type(parameter).__name__}, not a parameter")
-        distinct.setdefault(id(parameter), (name, parameter))
-    if not distinct:  # such as a generator that an optimizer has used up
-        raise ValueError("there is no parameter")
-    return Model(list(distinct.values()), module)
 
 
 def check_seed(seed: int) -> None:

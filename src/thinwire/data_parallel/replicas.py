@@ -10,8 +10,9 @@ from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Liec, Local, exchange
 from thinwire.data_parallel.liec import LiecReducer
 from thinwire.data_parallel.local import LocalSteps
+from thinwire.data_parallel.model import Params
 from thinwire.data_parallel.parameters import ParameterExchange
-from thinwire.data_parallel.reducer import GradientReducer, Params
+from thinwire.data_parallel.reducer import GradientReducer
 
 
 def averages_of(

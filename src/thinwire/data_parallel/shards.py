@@ -1,47 +1,77 @@
-"""The layout of an FSDP2 module's parameters in the buffers of its collectives.
+"""The layout of one of FSDP2's groups of parameters in the buffers of its collectives.
 
-Each rank has one row with its shards of all parameters, every shard padded to the longest of that
+Each rank has one row with its shards of the parameters, every shard padded to the longest of that
 parameter. Codecs code each parameter separately, without the padding.
 """
 
 from __future__ import annotations
 
-import torch
-from torch import nn
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from thinwire.data_parallel.exchanges.scatter import Pieces
-from thinwire.utils._torch_internals import get_fsdp_groups, list_fsdp_parameters
+import torch
+
+from thinwire.data_parallel.fsdp_internals import ParameterGroup
+
+
+class Layout(NamedTuple):
+    """Where parameters lie in a buffer, by their indices in their group.
+
+    ``columns``: in all rows, with the padding. ``rows``: in the row of each rank, without the
+    padding and without empty shards.
+    """
+
+    columns: dict[int, slice]
+    rows: list[dict[int, slice]]
+    width: int
+
+    @property
+    def pieces(self) -> list[list[slice]]:
+        """The places of the shards in each row."""
+        return [list(row.values()) for row in self.rows]
 
 
 class Shards:
-    """The parameters that an FSDP2 module shards over the ``ranks`` ranks of ``group``.
+    """A group of parameters that is sharded over ``ranks`` ranks, of which this one is ``rank``.
 
-    The ``replicas`` ranks of ``replica_group`` hold the same shards. A group may be None.
+    Each shard is held by ``replicas`` ranks.
     """
 
-    def __init__(self, module: nn.Module) -> None:
-        self.group, self.replica_group = get_fsdp_groups(module)
-        self.ranks: int = self.group.size() if self.group else 1
-        self.replicas: int = self.replica_group.size() if self.replica_group else 1
-        self._parameters = list_fsdp_parameters(module)
+    def __init__(self, group: ParameterGroup) -> None:
+        self.group = group
+        self.ranks: int = group.shard_group.size() if group.shard_group else 1
+        self.rank: int = group.shard_group.rank() if group.shard_group else 0
+        self.replicas: int = group.replica_group.size() if group.replica_group else 1
+        self._sizes = [_sizes(x.shape, x.dim, self.ranks) for x in group.list_parameters()]
 
-    def pieces(self, width: int, gradients: bool) -> Pieces:
-        """Return the places of the shards in rows of ``width`` values.
-
-        ``gradients``: leave out frozen parameters. If the widths do not match, as when some
-        parameters were not used, the whole row is a single piece.
-        """
-        pieces: list[list[slice]] = [[] for _ in range(self.ranks)]
+    def lay_out(self, indices: Sequence[int] | None = None) -> Layout:
+        """Return the layout of a buffer that has these parameters in this order, or all of them."""
+        columns = {}
+        rows: list[dict[int, slice]] = [{} for _ in range(self.ranks)]
         offset = 0
-        for parameter, shape, dim in self._parameters:
-            if gradients and not parameter.requires_grad:
-                continue
-            sizes = _sizes(shape, dim, self.ranks)
-            for row, size in zip(pieces, sizes, strict=True):
+        for index in range(len(self._sizes)) if indices is None else indices:
+            sizes = self._sizes[index]
+            for row, size in zip(rows, sizes, strict=True):
                 if size:
-                    row.append(slice(offset, offset + size))
+                    row[index] = slice(offset, offset + size)
+            columns[index] = slice(offset, offset + max(sizes))
             offset += max(sizes)
-        return pieces if offset == width else [[slice(0, width)]] * self.ranks
+        return Layout(columns, rows, offset)
+
+    def lay_out_gradients(self, width: int) -> Layout:
+        """Return the layout of the reduction that is under way, whose rows have this width."""
+        layout = self.lay_out(self.group.reduced)
+        if layout.width != width:
+            raise RuntimeError(
+                f"FSDP2 reduces {width} values for each rank, where compress_fsdp expects "
+                f"{layout.width}; it does not know the buffers of torch {torch.__version__}"
+            )
+        return layout
+
+    def list_trained(self) -> list[int]:
+        """Return the indices of the parameters that require a gradient."""
+        parameters = self.group.list_parameters()
+        return [index for index, x in enumerate(parameters) if x.parameter.requires_grad]
 
 
 def _sizes(shape: torch.Size, dim: int, ranks: int) -> list[int]:

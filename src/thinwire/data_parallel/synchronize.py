@@ -5,30 +5,15 @@ Ranks compare hashes first, and send only tensors that differ, uncompressed.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
 
 from thinwire.data_parallel.averager import Averager, hash_tensors
 from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.exchanges.requantized import EXACT
-
-
-def find_module(params: Any) -> nn.Module | None:
-    """Return the module of ``params``, which may also be the generator from its ``parameters()`` or
-    ``named_parameters()``; None if it cannot be known, as for a list."""
-    if inspect.isgenerator(params):
-        params = inspect.getgeneratorlocals(params).get("self")
-    return params if isinstance(params, nn.Module) else None
-
-
-def local(x: Tensor) -> Tensor:
-    """Return this rank's shard of a DTensor; any other tensor as it is."""
-    return x.to_local() if isinstance(x, DTensor) else x
+from thinwire.data_parallel.placements import local
 
 
 def differing(peers: Peers, tensors: Mapping[str, Tensor]) -> list[str]:

@@ -9,11 +9,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors.torch import load_file, save_file
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.data_parallel.ddp import CompressedDDP, compress_ddp
 from thinwire.data_parallel.exchanges import exchange_of_gradients
+from thinwire.data_parallel.rank_state import select_prefix
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.data_parallel.synchronize import begin_alike, broadcast
 from thinwire.data_parallel.trainer_steps import AgreedSteps, LocalTraining, wrap_method
@@ -21,6 +24,7 @@ from thinwire.utils import broken_packages
 from thinwire.utils._torch_internals import hide_from_ddp, unwrap_compiled
 
 _LOG = logging.getLogger(__name__)
+_OPTIMIZER = "optimizer."  # The names of a rank's own optimizer state begin with this.
 
 
 class CompressedTrainer:
@@ -40,6 +44,7 @@ class CompressedTrainer:
         self._local = LocalTraining(trainer)
         self._hooked_ddp: DistributedDataParallel | None = None
         self._resumed_from: Any = None
+        self._hidden: set[str] = set()
         train = trainer.train
 
         @functools.wraps(train)
@@ -49,6 +54,10 @@ class CompressedTrainer:
             handler = trainer.callback_handler
             with contextlib.ExitStack() as stack:
                 if trainer.args.world_size > 1 and self in handler.callbacks:
+                    # DDP would broadcast the frozen parameters. Their digests are compared instead.
+                    named_parameters = trainer.model.named_parameters()
+                    self._hidden = {name for name, p in named_parameters if not p.requires_grad}
+                    stack.enter_context(hide_from_ddp(trainer.model, self._hidden))
                     stack.enter_context(wrap_method(handler, "on_train_end", self._end_training))
                     if every is not None:
                         self._local.install(stack)
@@ -63,23 +72,27 @@ class CompressedTrainer:
             return
         if not isinstance(ddp, DistributedDataParallel):
             raise ValueError("compress_trainer takes replicas; leave FSDP and DeepSpeed out")
-        if ddp is not self._hooked_ddp:  # ``train`` may be called again, but DDP takes one hook.
+        is_new = ddp is not self._hooked_ddp  # ``train`` may be called again; DDP takes one hook.
+        if is_new:
             self.averages = self._hook(ddp)
             self._hooked_ddp = ddp
         assert self.averages is not None
-        begin_alike(self.averages.peers, ddp.module.named_parameters())
+        if not (is_new and self._every is None):  # ``compress_ddp`` has just done this.
+            begin_alike(self.averages.peers, ddp.module.named_parameters())
         self.averages.restart(state.global_step)
         if isinstance(self.averages, AgreedSteps):
             self._local.begin(self.averages)
         if state.global_step:
             file = self._file(args, state, self._resumed_from)
             if all(self.averages.peers.gather(file.is_file())):
-                self.averages.load_state_dict(load_file(file))
+                self._load_state(load_file(file))
             else:
                 _LOG.warning("not every rank has its %s: error feedback begins anew", file)
 
     def _hook(self, ddp: DistributedDataParallel) -> CompressedDDP | AgreedSteps:
         if self._every is None:
+            # Only those that the user has hidden may be unfrozen without being averaged.
+            ddp.parameters_to_ignore -= self._hidden
             scaler = self._trainer.accelerator.scaler
             return compress_ddp(ddp, self._spec, scaler=scaler, **self._options)
         # DDP's own forward would reduce gradients, buffers and the set of unused parameters.
@@ -93,7 +106,8 @@ class CompressedTrainer:
         if self._trainer.args.load_best_model_at_end:  # The ranks may not share a disk.
             assert self.averages is not None
             model = self._trainer.model
-            trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+            averager = self.averages.averager
+            trained = dict(zip(averager.names, averager.parameters, strict=True))
             broadcast(self.averages.peers, trained | dict(model.named_buffers()))
         return notify(*args, **named)
 
@@ -101,7 +115,37 @@ class CompressedTrainer:
         if self.averages is not None:
             file = self._file(args, state)
             file.parent.mkdir(parents=True, exist_ok=True)
-            save_file(self.averages.state_dict(), file)
+            save_file(self._collect_state(args), file)
+
+    def _collect_state(self, args: Any) -> dict[str, Tensor]:
+        assert self.averages is not None
+        state = self.averages.collect_state()
+        # With local steps the ranks' optimizers differ, and the trainer saves only the first one.
+        if self._every is not None and args.process_index and not args.save_only_model:
+            for number, entries in self._trainer.optimizer.state_dict()["state"].items():
+                tensors = {name: x for name, x in entries.items() if isinstance(x, Tensor)}
+                for name, x in tensors.items():
+                    # safetensors refuses tensors that share their memory.
+                    copy = x.to("cpu", copy=True, memory_format=torch.contiguous_format)
+                    state[f"{_OPTIMIZER}{number}.{name}"] = copy
+        return state
+
+    def _load_state(self, state: dict[str, Tensor]) -> None:
+        assert self.averages is not None
+        own_optimizer = select_prefix(_OPTIMIZER, state)
+        self.averages.restore_state(
+            {k: x for k, x in state.items() if not k.startswith(_OPTIMIZER)}
+        )
+        if not own_optimizer:
+            return
+        optimizer_state = self._trainer.optimizer.state_dict()
+        entries: dict[int, dict[str, Any]] = {}
+        for key, x in own_optimizer.items():
+            number, _, name = key.partition(".")
+            # Entries that are no tensors, such as counts of steps, are those of the first rank.
+            first = optimizer_state["state"].get(int(number), {})
+            entries.setdefault(int(number), dict(first))[name] = x
+        self._trainer.optimizer.load_state_dict(optimizer_state | {"state": entries})
 
     def _file(self, args: Any, state: Any, checkpoint: Any = None) -> Path:
         """Return this rank's file in ``checkpoint`` if that is a path, or else in this step's."""
@@ -132,9 +176,6 @@ def compress_trainer(
 
     spec = spec or (DEFAULT if sync_every is None else FEEDBACK)
     exchange_of_gradients(spec)  # This raises for an invalid spec, also if one process trains.
-    # DDP would broadcast the frozen parameters at the start. Their digests are compared instead.
-    frozen = [name for name, p in trainer.model.named_parameters() if not p.requires_grad]
-    hide_from_ddp(trainer.model, frozen)
     # The base class is added only here, so that this module does not need transformers.
     callback_class = type("CompressedTrainer", (CompressedTrainer, TrainerCallback), {})
     callback: CompressedTrainer = callback_class(trainer, spec, sync_every, options)

@@ -79,7 +79,8 @@ class AgreedSteps(LocalSteps):
     def last_average(self) -> Iterator[None]:
         """Give the model the parameters of the last exchange within the block."""
         with contextlib.ExitStack() as stack:
-            for parameter, anchor in zip(self.trained_parameters, self.anchors, strict=True):
+            anchors = self.outer.anchors.values()
+            for parameter, anchor in zip(self.trained_parameters, anchors, strict=True):
                 stack.enter_context(patch(parameter, "data", anchor.to(parameter)))
             yield
 

@@ -12,7 +12,7 @@ with error feedback at both ends:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -20,13 +20,17 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import Averager, read_count, work_dtype
+from thinwire.data_parallel.averager import work_dtype
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
 from thinwire.data_parallel.exchanges.power_iteration import total
 from thinwire.data_parallel.exchanges.requantized import EXACT
+from thinwire.data_parallel.model import find_module
+from thinwire.data_parallel.rank_state import add_prefix, read_count, select_prefix
 from thinwire.data_parallel.reducer import FEEDBACK, check_seed, flat, make_peers
-from thinwire.data_parallel.synchronize import begin_alike, find_module
+from thinwire.data_parallel.synchronize import begin_alike
+from thinwire.data_parallel.trained import POSITIONS, ParameterAverager
 from thinwire.network import Transport
+from thinwire.optim.exchanging import number_parameters, pack_optimizer, unpack_optimizer
 from thinwire.optim.registry import register_optimizer
 from thinwire.utils.devices import refuse_graph_capture
 
@@ -45,7 +49,8 @@ class QuantizedAdam(Optimizer):
     and each step are collective.
 
     A parameter that has no gradient on this rank counts as having a zero gradient. A parameter
-    that is frozen on all ranks does not change.
+    that is frozen on all ranks does not change. One that is frozen at first can be unfrozen only
+    during the warm-up.
 
     Args:
         params: Parameters or parameter groups, as PyTorch's optimizers take them. They must be the
@@ -68,7 +73,8 @@ class QuantizedAdam(Optimizer):
             The parameters and all state are then unchanged.
 
     Raises:
-        ValueError: If a hyperparameter is out of range, or if no parameter requires a gradient.
+        ValueError: If a hyperparameter is out of range, if no parameter requires a gradient, or if
+            the parameters are sharded.
         SpecError: If ``spec`` is invalid or does not average gradients.
 
     Example::
@@ -110,21 +116,19 @@ class QuantizedAdam(Optimizer):
         )
         self.warmup, self.skipped = warmup, False
         parameters = list(dict.fromkeys(p for g in self.param_groups for p in g["params"]))
-        self._trained: list[nn.Parameter] = [p for p in parameters if p.requires_grad]
-        if not self._trained:
+        model = number_parameters(parameters, module)
+        if not any(p.requires_grad for p in parameters):
             raise ValueError("there is no parameter that needs a gradient")
         momentum_exchange = exchange_of_gradients(spec)
         check_seed(seed)
         self.peers = make_peers(group, transport, deadline)
-        named = [(str(number), p.detach()) for number, p in enumerate(self._trained)]
         settings = {
             "warmup": warmup,
             "lr, betas, eps or weight decay": [lr, *betas, eps, weight_decay],
         }
-        self._exact = Averager(named, self.peers, EXACT, seed, settings=settings)
-        self._compressed = Averager(named, self.peers, momentum_exchange, seed)
-        self._compressed.form()
-        begin_alike(self.peers, [(str(n), p) for n, p in enumerate(parameters)], module)
+        self._exact = ParameterAverager(model, self.peers, EXACT, seed, settings=settings)
+        self._compressed = ParameterAverager(model, self.peers, momentum_exchange, seed)
+        begin_alike(self.peers, model.parameters, module)
         self._steps = 0
         self._complete = True
 
@@ -153,7 +157,8 @@ class QuantizedAdam(Optimizer):
             The result of ``closure``, or None if there is no closure.
 
         Raises:
-            ValueError: If a parameter is frozen on this rank but not on all others.
+            ValueError: If a parameter is frozen on this rank but not on all others, or has been
+                unfrozen after the warm-up.
         """
         refuse_graph_capture()
         loss = None
@@ -162,12 +167,27 @@ class QuantizedAdam(Optimizer):
                 loss = closure()
         with self.peers.shared():
             frozen = self._steps >= self.warmup
+            self._add_unfrozen(frozen)
             means = self._average(frozen)
         self.skipped = means is None
         if means is not None:
             self._steps += 1
             self._move(means, frozen)
         return loss
+
+    @property
+    def _trained(self) -> list[nn.Parameter]:
+        return self._compressed.parameters
+
+    def _add_unfrozen(self, is_variance_frozen: bool) -> None:
+        unfrozen = self._compressed.find_unfrozen()
+        if unfrozen and is_variance_frozen:
+            raise ValueError(
+                f"the parameter {self._compressed.model.get_name(unfrozen[0])!r} has been unfrozen "
+                "after the warm-up, so it has no variance; create a new optimizer"
+            )
+        self._exact.add_unfrozen()
+        self._compressed.add_unfrozen()
 
     def _average(self, frozen: bool) -> list[Tensor | None] | None:
         """Return the means over the ranks: of gradients in the warm-up, of momenta once the
@@ -267,15 +287,13 @@ class QuantizedAdam(Optimizer):
 
         Returns:
             The usual state of a PyTorch optimizer, with an additional ``"exchange"`` entry that
-            holds the number of steps and this rank's exchange state as plain tensors.
+            holds this rank's state under a key that names the rank. So the optimizer can be put
+            into a checkpoint of ``torch.distributed.checkpoint``.
         """
-        state = super().state_dict()
-        state["exchange"] = {
-            "steps": torch.tensor(self._steps),
-            **{f"exact.{k}": v for k, v in self._exact.state_dict().items()},
-            **{f"compressed.{k}": v for k, v in self._compressed.state_dict().items()},
-        }
-        return state
+        tensors = {"steps": torch.tensor(self._steps)}
+        tensors |= add_prefix("exact.", self._exact.state_dict())
+        tensors |= add_prefix("compressed.", self._compressed.state_dict())
+        return pack_optimizer(super().state_dict(), "exchange", tensors, self.peers)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore this rank's optimizer state.
@@ -287,35 +305,41 @@ class QuantizedAdam(Optimizer):
             ValueError: If the state was saved by another kind of optimizer, or does not match the
                 parameters or the exchange.
         """
-        state = dict(state_dict)
-        exchange_state = state.pop("exchange", None)
-        if not isinstance(exchange_state, Mapping):
-            raise ValueError("the state has no 'exchange': it was saved by another optimizer")
-        steps = read_count(exchange_state, "steps")
-
-        prepared_states = []
-        for prefix, averager in (("compressed.", self._compressed), ("exact.", self._exact)):
-            part = {
-                k.removeprefix(prefix): v for k, v in exchange_state.items() if k.startswith(prefix)
-            }
-            prepared_states.append((averager, averager.prepared(part)))
-        moments = self._check_moments(state.get("state", {}), steps)
+        state, tensors, fits_ranks = unpack_optimizer(state_dict, "exchange", self.peers)
+        steps = read_count(tensors, "steps")
+        compressed_state = self._upgrade_state(select_prefix("compressed.", tensors))
+        compressed = self._compressed.prepared(compressed_state, fits_ranks)
+        exact = self._exact.prepared(select_prefix("exact.", tensors), fits_ranks)
+        moments = self._check_moments(state.get("state", {}), steps, compressed.parameters)
         super().load_state_dict(state)
-        for parameter, tensors in moments.items():  # torch casts them to the parameters' dtype
-            self.state[parameter] = {what: x.clone() for what, x in tensors.items()}
-        for averager, prepared in prepared_states:
-            averager.adopt(prepared)
+        for parameter, saved in moments.items():  # torch casts them to the parameters' dtype
+            self.state[parameter] = {what: x.clone() for what, x in saved.items()}
+        self._compressed.adopt(compressed)
+        self._exact.adopt(exact)
         self._steps = steps
 
+    def _upgrade_state(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Renumber the residuals of earlier releases, which did not count frozen parameters."""
+        if POSITIONS in state:
+            return state
+        names = {str(number): name for number, name in enumerate(self._compressed.names)}
+        upgraded = {}
+        for key, x in state.items():
+            kind, dot, number = key.rpartition(".")
+            upgraded[kind + dot + names.get(number, number)] = x
+        return upgraded
+
     def _check_moments(
-        self, state: Mapping[int, Any], steps: int
+        self, state: Mapping[int, Any], steps: int, trained: Sequence[nn.Parameter]
     ) -> dict[nn.Parameter, dict[str, Tensor]]:
-        """Return the moments that ``state`` has for each parameter; raises ValueError if they do
-        not fit."""
+        """Return the moments that ``state`` has for each ``trained`` parameter; raises ValueError
+        if they do not fit."""
         parameters = [p for one in self.param_groups for p in one["params"]]
+        trained_ids = {id(parameter) for parameter in trained}
         checked = {}
         for number, parameter in enumerate(parameters):
-            if not steps or (not parameter.requires_grad and number not in state):
+            is_needed = steps and parameter.requires_grad and id(parameter) in trained_ids
+            if not is_needed and number not in state:
                 continue
             moments = state.get(number, {})
             expected = torch.Size(parameter.shape), work_dtype(parameter.dtype)

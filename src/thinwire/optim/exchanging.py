@@ -1,18 +1,68 @@
-"""The replicas of a run whose optimizer exchanges by itself, as ``QuantizedAdam`` does."""
+"""Optimizers that exchange by themselves, as ``QuantizedAdam`` does, in states and in runs."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from thinwire.data_parallel.averages import Replicating
 from thinwire.data_parallel.exchanges import Peers
+from thinwire.data_parallel.model import Model
 from thinwire.data_parallel.parameters import StepAgreement
+from thinwire.data_parallel.placements import find_mesh
+from thinwire.data_parallel.rank_state import is_packed, name_rank, pack_state, unpack_state
 
 _TORCH_STATE = ("state", "param_groups")
+
+
+class SavedOptimizer(NamedTuple):
+    """A rank's state: that of torch's optimizer, and ``tensors`` such as residuals."""
+
+    torch_state: dict[str, Any]
+    tensors: Mapping[str, Tensor]
+    fits_ranks: bool
+
+
+def number_parameters(parameters: Sequence[Any], module: nn.Module | None) -> Model:
+    """Return an optimizer's parameters under their numbers; raises ValueError for shards."""
+    if find_mesh(parameters) is not None:
+        raise ValueError(
+            "this optimizer averages whole parameters, not the shards of FSDP2 or tensor "
+            "parallelism; use tw.GradientReducer or tw.LocalSteps with one of torch's optimizers"
+        )
+    return Model([(str(number), parameter) for number, parameter in enumerate(parameters)], module)
+
+
+def pack_optimizer(
+    torch_state: dict[str, Any], key: str, tensors: Mapping[str, Tensor], peers: Peers | None
+) -> dict[str, Any]:
+    """Return torch's state with this rank's ``tensors`` under ``key``."""
+    # A new optimizer has no moments, so torch.distributed.checkpoint would load none.
+    content = {"tensors": dict(tensors), "state": torch_state["state"]}
+    return torch_state | {key: pack_state(content, [] if peers is None else [peers])}
+
+
+def unpack_optimizer(state: Mapping[str, Any], key: str, peers: Peers | None) -> SavedOptimizer:
+    """Invert ``pack_optimizer``; raises ValueError if ``state`` is of another rank or optimizer."""
+    torch_state = dict(state)
+    own = torch_state.pop(key, None)
+    if not isinstance(own, Mapping):
+        raise ValueError(
+            f"the state has no {key!r}: it was saved by another optimizer, or by torch's "
+            "get_state_dict, which drops that entry; put the optimizer itself into the checkpoint"
+        )
+    content, fits_ranks = unpack_state(own, [] if peers is None else [peers])
+    if not is_packed(own):
+        return SavedOptimizer(torch_state, content, fits_ranks)
+    # torch.distributed.checkpoint has filled the usual entries only where the optimizer had them
+    # already, and has put those that are no tensors under the parameter's number as a string.
+    entries: dict[int, dict[str, Any]] = {}
+    for number, of_parameter in (*content["state"].items(), *torch_state.get("state", {}).items()):
+        entries.setdefault(int(number), {}).update(of_parameter)
+    return SavedOptimizer(torch_state | {"state": entries}, content["tensors"], fits_ranks)
 
 
 def exchanges(optimizer: torch.optim.Optimizer) -> bool:
@@ -25,7 +75,7 @@ class OptimizerExchange(Replicating):
     ``Replicating``.
 
     State beside the moments of parameters is in the optimizer's ``state_dict`` as dictionaries of
-    tensors, as under ``exchange`` in that of ``QuantizedAdam``.
+    tensors, or in the form of ``pack_optimizer``.
     """
 
     def __init__(
@@ -43,16 +93,17 @@ class OptimizerExchange(Replicating):
     def reducer(self) -> StepAgreement:
         return StepAgreement(self.peers, self._parameters)
 
-    def state_dict(self) -> dict[str, Tensor]:
-        state = self._optimizer.state_dict()
-        return {
-            f"{kind}/{name}": x
-            for kind, tensors in state.items()
-            if kind not in _TORCH_STATE
-            for name, x in tensors.items()
-        }
+    def collect_state(self) -> dict[str, Tensor]:
+        state = {}
+        for kind, tensors in self._optimizer.state_dict().items():
+            if kind in _TORCH_STATE:
+                continue
+            if is_packed(tensors):
+                tensors = tensors[name_rank()][0]["tensors"]
+            state |= {f"{kind}/{name}": x for name, x in tensors.items()}
+        return state
 
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+    def restore_state(self, state: Mapping[str, Tensor]) -> None:
         extra: dict[str, dict[str, Tensor]] = {}
         for key, x in state.items():
             kind, _, name = key.partition("/")

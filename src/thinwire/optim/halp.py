@@ -20,12 +20,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import make_seed, read_count
+from thinwire.data_parallel.averager import make_seed
 from thinwire.data_parallel.exchanges import Exchange, Peers
 from thinwire.data_parallel.exchanges.power_iteration import total
+from thinwire.data_parallel.model import find_module
+from thinwire.data_parallel.rank_state import read_count
 from thinwire.data_parallel.reducer import DEFAULT, check_seed
-from thinwire.data_parallel.synchronize import find_module
 from thinwire.network import Transport
+from thinwire.optim.exchanging import pack_optimizer, unpack_optimizer
 from thinwire.optim.means import Gradients, Means
 from thinwire.optim.registry import register_optimizer
 from thinwire.utils import devices
@@ -231,20 +233,23 @@ class HALP(Optimizer):
         return x.add_(noise.to(x.device)).floor_()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return torch's state, and the count of steps and exchanges as tensors in ``progress``."""
+        """Return torch's state, with this rank's steps and exchange under ``progress``.
+
+        The optimizer can be put into a checkpoint of ``torch.distributed.checkpoint``.
+        """
         exchanges = {} if self._means is None else self._means.state_dict()
         state = super().state_dict()
         # tensors are replaced, never changed, so that this is a snapshot
         state["state"] = {number: dict(kept) for number, kept in state["state"].items()}
-        return state | {"progress": {"steps": torch.tensor(self.steps), **exchanges}}
+        progress = {"steps": torch.tensor(self.steps), **exchanges}
+        return pack_optimizer(state, "progress", progress, self.peers)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue from this rank's ``state_dict``; raises ValueError if it does not fit."""
-        state = dict(state_dict)
-        progress = state.pop("progress", {})
+        state, progress, fits_ranks = unpack_optimizer(state_dict, "progress", self.peers)
         steps = read_count(progress, "steps")
         if self._means is not None:
-            self._means.load_state_dict(progress)
+            self._means.load_state_dict(progress, fits_ranks)
         super().load_state_dict(state)
         self.steps = steps
 

@@ -8,12 +8,14 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
 from thinwire.data_parallel.exchanges.requantized import EXACT
+from thinwire.data_parallel.rank_state import add_prefix, select_prefix
 from thinwire.data_parallel.reducer import flat, make_peers
 from thinwire.data_parallel.synchronize import begin_alike
+from thinwire.data_parallel.trained import ParameterAverager
 from thinwire.network import Transport
+from thinwire.optim.exchanging import number_parameters
 from thinwire.utils.errors import NonFiniteError
 
 #: A tensor for each parameter; None where it has none.
@@ -37,13 +39,11 @@ class Means:
         settings: Mapping[str, Any],
     ) -> None:
         exchange = exchange_of_gradients(spec)
-        self.peers, self._parameters = make_peers(*link), parameters
-        self._trained = [number for number, p in enumerate(parameters) if p.requires_grad]
-        named = [(str(number), parameters[number].detach()) for number in self._trained]
-        self._exact = Averager(named, self.peers, EXACT, seed, settings=settings)
-        self._coded = Averager(named, self.peers, exchange, seed)
-        self._coded.form()
-        begin_alike(self.peers, [(str(n), p) for n, p in enumerate(parameters)], module)
+        model = number_parameters(parameters, module)
+        self.peers = make_peers(*link)
+        self._exact = ParameterAverager(model, self.peers, EXACT, seed, settings=settings)
+        self._coded = ParameterAverager(model, self.peers, exchange, seed)
+        begin_alike(self.peers, model.parameters, module)
 
     def exact(self, tensors: Gradients) -> Gradients:
         """Return the means in the tensors' own precision (collective)."""
@@ -53,28 +53,26 @@ class Means:
         """Return the means as the exchange gives them (collective)."""
         return self._average(self._coded, tensors)
 
-    def _average(self, averager: Averager, tensors: Gradients) -> Gradients:
+    def _average(self, averager: ParameterAverager, tensors: Gradients) -> Gradients:
+        averager.add_unfrozen()
         with self.peers.shared():
-            averaged = averager.average(lambda n: flat(tensors[self._trained[n]]))
+            averaged = averager.average(lambda n: flat(tensors[averager.positions[n]]))
         averager.settle(averaged.finite)
         if not averaged.finite:
             raise NonFiniteError("the gradient of a replica is not finite")
         means: Gradients = [None] * len(tensors)
-        for number, mean, present in zip(
-            self._trained, averaged.means, averaged.present, strict=True
-        ):
-            if present and mean is not None:
-                means[number] = mean.view(self._parameters[number].shape)
+        for number, mean in enumerate(averaged.means):
+            if averaged.present[number] and mean is not None:
+                means[averager.positions[number]] = mean.view(averager.parameters[number].shape)
         return means
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the state of this rank's exchange."""
-        return {_CODED + name: x for name, x in self._coded.state_dict().items()}
+        return add_prefix(_CODED, self._coded.state_dict())
 
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+    def load_state_dict(self, state: Mapping[str, Tensor], fits_ranks: bool) -> None:
         """Continue from ``state_dict``; raises ValueError if it does not fit."""
-        own = {n.removeprefix(_CODED): x for n, x in state.items() if n.startswith(_CODED)}
-        self._coded.load_state_dict(own)
+        self._coded.load_state_dict(select_prefix(_CODED, state), fits_ranks)
 
     def report(self) -> dict[str, Any]:
         """Return this rank's traffic, exact and compressed together."""

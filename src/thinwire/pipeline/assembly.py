@@ -46,7 +46,7 @@ class Tie:
 @dataclasses.dataclass(frozen=True)
 class Setup:
     """The setup on which all ranks have agreed: the largest micro-batch, and this rank's tied
-    parameters.
+    parameters, of which ``ties`` has those that are trained.
 
     ``why_not_constant`` has, for each stage, the reason why its output may differ at a sample's
     next visit, or None. ``outputs`` has the number of output tensors of each stage. ``mean_loss``
@@ -56,11 +56,21 @@ class Setup:
 
     max_rows: int
     ties: list[Tie]
+    frozen_ties: list[Tie]
     why_not_constant: list[str | None]
     outputs: list[int]
     mean_loss: bool
     ranks: Sequence[Mapping[str, Any]] = ()
     max_positions: int = 0
+
+    def refuse_unfrozen_ties(self) -> None:
+        """Raise ValueError if a tied parameter is trained whose gradients nobody sums."""
+        for tie in self.frozen_ties:
+            if tie.parameter.requires_grad:
+                raise ValueError(
+                    f"the tied parameter {tie.name!r} was frozen when the pipeline was created, so "
+                    "its copies would drift apart; create the pipeline again"
+                )
 
 
 def group_ranks(group: Any) -> list[int]:
@@ -124,7 +134,10 @@ def compare(
     reasons = [reason for _, _, reason in by_number]
     outputs = [len(outputs) for _, outputs, _ in by_number]
     ranks = [other["placement"] for other in by_rank]
-    return Setup(max_rows, _ties(by_rank, tied), reasons, outputs, mean_loss, ranks, max_len or 0)
+    ties = _ties(by_rank, tied)
+    trained = [tie for tie in ties if tie.parameter.requires_grad]
+    frozen = [tie for tie in ties if not tie.parameter.requires_grad]
+    return Setup(max_rows, trained, frozen, reasons, outputs, mean_loss, ranks, max_len or 0)
 
 
 def _describe(boundaries: Sequence[Boundary]) -> list[dict[str, Any]]:
@@ -248,7 +261,7 @@ def _ties(by_rank: list[dict[str, Any]], tied: Mapping[str, nn.Parameter]) -> li
         copies = [by_rank[rank]["tied"][name] for rank in owners]
         if any(copy != copies[0] for copy in copies):
             raise ValueError(f"the copies of tied parameter {name!r} are not equal")
-        if len(owners) > 1 and name in tied and tied[name].requires_grad:
+        if len(owners) > 1 and name in tied:
             ties.append(Tie(name, slot, owners, tied[name]))
     return ties
 

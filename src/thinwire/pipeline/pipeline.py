@@ -717,6 +717,7 @@ class Pipeline:
         """Run a training step, after all ranks have agreed on its plan."""
         self._frozen.commit_inputs()
         with self._failures.broadcast_errors():
+            self._setup.refuse_unfrozen_ties()
             if self.link_schemes.has_row_state:
                 self._references.acquire(plan, self._control.gather_result)
             divisor = len(plan.microbatches) if self._setup.mean_loss else 1

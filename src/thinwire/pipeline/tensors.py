@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from thinwire.data_parallel.synchronize import local
+from thinwire.data_parallel.placements import local
 
 _DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 #: A smaller tensor, such as a loss, would lose precision and save nothing.

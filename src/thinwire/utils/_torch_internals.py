@@ -1,14 +1,15 @@
 """The undocumented parts of torch that thinwire uses.
 
 A release of torch that changes one of them needs a change only here. Those of the pipeline
-schedules are in ``pipeline/torch_internals.py``.
+schedules are in ``pipeline/torch_internals.py``, and those of FSDP2 in
+``data_parallel/fsdp_internals.py``.
 """
 
 from __future__ import annotations
 
-import copy
+import contextlib
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -95,10 +96,15 @@ def unwrap_compiled(module: Any) -> Any:
     return getattr(module, "_orig_mod", module)
 
 
-def hide_from_ddp(model: Any, names: Iterable[str]) -> None:
-    """Keep DDP from broadcasting and reducing these parameters of a model that it wraps later."""
+@contextlib.contextmanager
+def hide_from_ddp(model: Any, names: Iterable[str]) -> Iterator[None]:
+    """Keep a DDP that is made in this block from broadcasting and reducing these parameters."""
     ignored = getattr(model, "_ddp_params_and_buffers_to_ignore", ())
     model._ddp_params_and_buffers_to_ignore = [*ignored, *names]
+    try:
+        yield
+    finally:
+        model._ddp_params_and_buffers_to_ignore = ignored
 
 
 def forget_comm_hooks(ddp: nn.Module) -> None:
@@ -114,66 +120,6 @@ def has_comm_hook(ddp: nn.Module) -> bool:
 def counts_joined_ranks(ddp: nn.Module) -> bool:
     """Return whether DDP divides by all ranks, also by those that have run out of data."""
     return bool(getattr(ddp, "_divide_by_initial_world_size", True))
-
-
-def get_fsdp_groups(module: Any) -> tuple[Any, Any]:
-    """Return the process groups of an FSDP2 module's shards and of its replicas.
-
-    Either is None if the module has no such dimension, and both are if it has no parameters.
-    """
-    for parameters in module._get_fsdp_state()._fsdp_param_groups:
-        info = parameters.mesh_info
-        dims = info.shard_mesh_dim, info.replicate_mesh_dim
-        shards, replicas = (None if dim is None else info.mesh.get_group(dim) for dim in dims)
-        return shards, replicas
-    return None, None
-
-
-def list_fsdp_parameters(module: Any) -> list[tuple[nn.Parameter, torch.Size, int]]:
-    """Return an FSDP2 module's own parameters, in the order of its buffers.
-
-    Each comes with the shape that FSDP2 shards, which may be a tensor-parallel shard's, and with
-    the dimension along which it does so.
-    """
-    return [
-        (parameter.sharded_param, parameter._orig_size, parameter.fsdp_placement.dim)
-        for parameters in module._get_fsdp_state()._fsdp_param_groups
-        for parameter in parameters.fsdp_params
-    ]
-
-
-def replace_fsdp_all_reduce(module: Any, all_reduce: Callable[[Tensor, Any], None]) -> None:
-    """Make an FSDP2 module reduce over its replicas in place by ``all_reduce(gradients, op)``.
-
-    torch 2.13 has no method for this, and its ``set_all_reduce_hook`` only adds a function.
-    """
-    _, group = get_fsdp_groups(module)
-    for parameters in module._get_fsdp_state()._fsdp_param_groups:
-        parameters.mesh_info = copy.copy(parameters.mesh_info)  # Other modules may share it.
-        parameters.mesh_info.replicate_process_group = _GroupProxy(group, all_reduce)
-
-
-class _GroupProxy:
-    """A process group with another all-reduce.
-
-    It equals the group, which torch looks up in its tables before it passes an error on.
-    """
-
-    def __init__(self, group: Any, all_reduce: Callable[[Tensor, Any], None]) -> None:
-        self._group = group
-        self._all_reduce = all_reduce
-
-    def allreduce(self, tensors: list[Tensor], options: Any) -> None:
-        self._all_reduce(tensors[0], options.reduceOp)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_group"), name)
-
-    def __eq__(self, other: object) -> bool:
-        return other is self or other is self._group
-
-    def __hash__(self) -> int:
-        return hash(self._group)
 
 
 def inner_schedulers(scheduler: Any) -> Iterable[Any]:

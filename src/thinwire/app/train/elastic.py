@@ -74,7 +74,7 @@ def _reform_group(run: Run, roster: Roster, done: int, is_new: bool) -> int:
     group.deadline = timeout
     replicas.resumed_state = ([], {})
     if is_unchanged and group.members == roster.members:
-        averages.load_state_dict(saved)
+        averages.restore_state(saved)
     else:
         averages.regroup(first["step"], is_new)
     if replicas.reducer is not None:

@@ -336,7 +336,7 @@ class Replicas:
         if self.averages is None:
             return {}
         local = {_OWN + name: x.contiguous() for name, x in self._local_tensors.items()}
-        state = self.averages.state_dict() | local
+        state = self.averages.collect_state() | local
         if self._parallel.elastic:
             state[_MEMBERS] = torch.tensor([self._slot, *self.members])
         save_file(state, folder / _STATE)
@@ -357,7 +357,7 @@ class Replicas:
                 for name, x in self.averages.common().items():
                     x.copy_(state[name])
             else:
-                self.averages.load_state_dict(state)
+                self.averages.restore_state(state)
             self.averages.peers.counters.add(manifest["exchange"])
 
     def reset_exchange(self, done: int) -> None:

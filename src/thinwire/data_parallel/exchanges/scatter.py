@@ -7,13 +7,12 @@ ranks have sent, its own message included, so that all have the same values.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from thinwire.codecs import Codec
-from thinwire.data_parallel.exchanges.base import Residual
 from thinwire.data_parallel.exchanges.coding import BlockCoding, laid_out, summed, with_presence
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.frame import Kind, Section
@@ -47,46 +46,38 @@ class Rows:
 
 
 class Scatter:
-    """Reduce-scatters of one buffer; ``kept``: the dtype of its residual, or None for no error
-    feedback."""
+    """Reduce-scatters of one buffer; ``kept``: the dtype of residuals, or None for no error
+    feedback.
+
+    ``residuals`` has one for each tensor that has been sent, by its key, with a row for each rank.
+    """
 
     def __init__(self, peers: Peers, bucket: int, codec: Codec, kept: torch.dtype | None) -> None:
-        self._peers, self._bucket, self._codec, self._kept = peers, bucket, codec, kept
-        self.residual: Residual | None = None
+        self.peers, self._bucket, self._codec, self._kept = peers, bucket, codec, kept
+        self.residuals: dict[int, Tensor] = {}
+        self._proposed: dict[int, Tensor] = {}
 
-    def restore(self, rows: Tensor) -> None:
-        """Continue from a residual of one row for each rank."""
-        assert self._kept is not None
-        self.residual = Residual([rows.shape[1]] * len(rows), self._kept, rows.device)
-        self.residual.propose(list(rows.clone()))
-        self.residual.commit()
+    def commit(self) -> None:
+        self.residuals |= self._proposed
+        self._proposed = {}
 
-    def _get_residual(self, width: int, device: torch.device) -> Residual | None:
-        """Return the residual for rows of ``width`` values, if there is one.
+    def discard(self) -> None:
+        self._proposed = {}
 
-        Shorter rows than before mean that some parameters were not used in this step. Which ones is
-        unknown, so the residual is neither used nor changed.
-        """
-        if self._kept is None:
-            return None
-        if self.residual is None or len(self.residual.buffers[0]) < width:
-            self.residual = Residual([width] * self._peers.size, self._kept, device)
-        if self.residual.buffers[0].device != device:  # it was restored from a file
-            self.restore(torch.stack(self.residual.buffers).to(device))
-        return self.residual if len(self.residual.buffers[0]) == width else None
-
-    def sum(self, parts: Tensor, seed: int, pieces: Pieces | None = None) -> Tensor | None:
+    def sum(
+        self, parts: Tensor, seed: int, pieces: Pieces | None, columns: Mapping[int, slice]
+    ) -> Tensor | None:
         """Sum ``parts`` [ranks, n] over the ranks and return this rank's row, in float32 or
         float64.
 
-        None on all ranks if any value is not finite. ``pieces``: None for whole rows.
+        None on all ranks if any value is not finite. ``pieces``: None for whole rows. ``columns``:
+        the place of each tensor in all rows, by its key.
         """
-        peers, width = self._peers, parts.shape[1]
+        peers, width = self.peers, parts.shape[1]
         dtype = torch.float64 if parts.dtype == torch.float64 else torch.float32
         values = parts.to(dtype, copy=True)
-        residual = self._get_residual(width, values.device)
-        if residual is not None:
-            residual.add_to(list(values))
+        for key in columns.keys() & self.residuals.keys():
+            values[:, columns[key]] += self.residuals[key].to(values.device)
         rows = Rows(self._codec, pieces or [[slice(0, width)]] * peers.size)
         max_nbytes = rows.codings[peers.rank].max_nbytes(dtype)
         scattering = peers.round(_SCATTER, self._bucket, [max_nbytes] * peers.size)
@@ -97,11 +88,12 @@ class Scatter:
         for other in peers.others:
             sections, count = (coded[other], rows.codings[other].values) if finite else (None, 0)
             scattering.send(other, with_presence(sections, ()), count)
-        if finite and residual is not None:
+        if finite and self._kept is not None:
             for rank, coding in enumerate(rows.codings):
                 error = coding.take_out(buffers[rank].clone(), coded[rank])
                 values[rank] = rows.unpack(error, rank, width)
-            residual.propose(list(values))
+            for key, where in columns.items():
+                self._proposed[key] = values[:, where].to(self._kept, copy=True)
         own_sections = coded[peers.rank] if finite else None
         total, _ = summed(
             rows.codings[peers.rank], own_sections, (), buffers[peers.rank], scattering

@@ -8,10 +8,10 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.counters import Timers
+from thinwire.data_parallel.rank_state import name_rank
 from thinwire.data_parallel.reducer import check_seed
 from thinwire.frame import Direction, Place, Section
 from thinwire.pipeline.cache_warning import CacheWarning
@@ -236,7 +236,7 @@ class LinkCoder:
         # A checkpoint treats a tuple as one value. Tensors would have to have their sizes already
         # before they are loaded.
         with compute_on_host():
-            return {_name_rank(): self.edges.save()}
+            return {name_rank(): self.edges.save()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore this rank's state. All ranks must load theirs, from the same checkpoint.
@@ -254,12 +254,8 @@ class LinkCoder:
         self.end_step()
         try:
             with compute_on_host():
-                self.edges.load(state[_name_rank()])
+                self.edges.load(state[name_rank()])
         except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
             raise ValueError(
-                f"this is not a state of the links of {_name_rank()}: {error!r}"
+                f"this is not a state of the links of {name_rank()}: {error!r}"
             ) from error
-
-
-def _name_rank() -> str:
-    return f"rank{dist.get_rank() if dist.is_initialized() else 0}"

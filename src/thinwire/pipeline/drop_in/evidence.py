@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from thinwire.data_parallel.synchronize import local
+from thinwire.data_parallel.placements import local
 from thinwire.pipeline.drop_in.labels import Arrival
 from thinwire.pipeline.drop_in.layout import looks_like_mask
 from thinwire.pipeline.drop_in.samples import Samples

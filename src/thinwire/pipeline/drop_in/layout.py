@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from thinwire.data_parallel.synchronize import local
+from thinwire.data_parallel.placements import local
 from thinwire.pipeline.drop_in.budget import is_weighted
 from thinwire.pipeline.drop_in.padding import Padding
 from thinwire.pipeline.drop_in.samples import Samples

@@ -13,7 +13,7 @@ import torch
 import xxhash
 from torch import Tensor
 
-from thinwire.data_parallel.synchronize import local
+from thinwire.data_parallel.placements import local
 from thinwire.frame import Kind, Section
 from thinwire.pipeline.drop_in.budget import is_weighted
 from thinwire.pipeline.drop_in.padding import (

@@ -16,7 +16,7 @@ from thinwire.app.launch.script.local_steps import ScriptSteps
 from thinwire.app.launch.script.trainer import TrainerView
 from thinwire.app.launch.script.weighting import Weighting
 from thinwire.app.launch.script.wrapping import patch
-from thinwire.data_parallel.ddp import compress_ddp
+from thinwire.data_parallel.ddp import CompressedDDP, compress_ddp
 from thinwire.network.tls.group import SealedGroup
 from thinwire.utils._torch_internals import counts_joined_ranks, forget_comm_hooks
 
@@ -28,6 +28,8 @@ def patch_ddp(
     # Nothing of ours is kept in a model, which the script may copy or pickle.
     tracked = weakref.WeakKeyDictionary[DistributedDataParallel, tuple[Weighting, TrainerView]]()
 
+    states = weakref.WeakKeyDictionary[DistributedDataParallel, CompressedDDP]()
+
     def init_and_track(
         init: Callable[..., None], ddp: DistributedDataParallel, *args: Any, **kwargs: Any
     ) -> None:
@@ -37,9 +39,12 @@ def patch_ddp(
             steps.attach_model(ddp.module)
             tracked[ddp] = steps.weighting, steps.trainer
         elif checks.needs_ddp_hooks(config):
-            tracked[ddp] = _install_compression_hook(ddp, config), TrainerView()
+            states[ddp], weighting = _install_compression_hook(ddp, config)
+            tracked[ddp] = weighting, TrainerView()
 
     def before_forward(ddp: DistributedDataParallel, args: Any, kwargs: Any) -> None:
+        if ddp in states:
+            states[ddp].check_parameters()
         if torch.is_grad_enabled() and ddp in tracked:
             weighting, trainer = tracked[ddp]
             weighting.count_samples(args, kwargs, trainer)
@@ -63,7 +68,9 @@ def patch_ddp(
         patch(DistributedDataParallel, "forward", forward)
 
 
-def _install_compression_hook(ddp: DistributedDataParallel, config: Config) -> Weighting:
+def _install_compression_hook(
+    ddp: DistributedDataParallel, config: Config
+) -> tuple[CompressedDDP, Weighting]:
     """Let a model average its gradients by the run's exchange, with the timeout of its group."""
     if any(getattr(module, "sparse", False) is True for module in ddp.modules()):
         raise ConfigError(
@@ -77,6 +84,8 @@ def _install_compression_hook(ddp: DistributedDataParallel, config: Config) -> W
         timeout = default_pg_timeout.total_seconds()
     state = compress_ddp(ddp, config.plan.gradients, deadline=timeout)
     forget_comm_hooks(ddp)
+    assert state.forward_hook is not None
+    state.forward_hook.remove()
     weighting = Weighting(config.parallel.weight_by_samples)
     model: Any = weakref.proxy(ddp)
     state.samples = 0
@@ -85,4 +94,4 @@ def _install_compression_hook(ddp: DistributedDataParallel, config: Config) -> W
     )
     # The backward pass may be a part of a compiled function.
     vars(state)["take_bucket"] = torch.compiler.disable(state.take_bucket)
-    return weighting
+    return state, weighting

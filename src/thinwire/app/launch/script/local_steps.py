@@ -103,6 +103,7 @@ class ScriptSteps:
         self._module: nn.Module | None = None
         self._optimizer: Optimizer | None = None
         self._trained: dict[int, nn.Parameter] = {}
+        self._parameter_ids: set[int] = set()  # Frozen ones may be trained later.
         self.weighting = Weighting(config.parallel.weight_by_samples)
         self._reads = WeightReadTracker(config.parallel.sync_every or 1)
         self._has_warned = False
@@ -151,6 +152,7 @@ class ScriptSteps:
             return
         self._module = module
         self._trained = trained
+        self._parameter_ids = {id(p) for p in module.parameters()}
         self.trainer = TrainerView()
         parallel = self._config.parallel
         # To ``LocalSteps`` each round is one step, since the steps are counted here.
@@ -213,7 +215,7 @@ class ScriptSteps:
 
     def _is_model_optimizer(self, optimizer: Optimizer) -> bool:
         parameters = (p for group in optimizer.param_groups for p in group["params"])
-        return any(id(p) in self._trained for p in parameters)
+        return any(id(p) in self._parameter_ids for p in parameters)
 
     def _adopt_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
         if self._optimizer is None and self._is_model_optimizer(optimizer):
@@ -300,7 +302,7 @@ class ScriptSteps:
         Another rank may ask for an exchange between the forward and the backward pass here.
         """
         assert self._module is not None
-        tensors = (*self._trained.values(), *self._module.buffers())
+        tensors = (*self._module.parameters(), *self._module.buffers())
         return preserving_versions(tuple(x for x in tensors if not x.is_inference()))
 
     def _average_weights(self, is_finished: bool) -> None:
@@ -352,21 +354,24 @@ class ScriptSteps:
         schedulers = self._find_schedulers()
         positions = [scheduler.last_epoch for scheduler in schedulers]
         status = [is_new, self._step, self._exchanges, positions, self._learning_rate()]
-        tensors = self._steps.common() | dict(self._module.named_buffers())
+        status.append(self._steps.averager.positions)
+        buffers = dict(self._module.named_buffers())
 
         def broadcast_state() -> list[Any]:
             oldest: list[Any] = group.gather(status)[0]
             is_oldest_new = oldest[0]
             if is_oldest_new:
                 raise LinkError("the ranks that had the model have left")
-            broadcast(group, tensors)
+            if is_new:  # The others may have unfrozen parameters since they began.
+                self._steps.set_positions(oldest[-1])
+            broadcast(group, self._steps.common() | buffers)
             return oldest
 
-        _, step, self._exchanges, positions, lr = group.attempt(broadcast_state)
+        _, step, self._exchanges, positions, lr, _ = group.attempt(broadcast_state)
         self._steps.regroup(self._exchanges, is_new)
         if is_new:
             self._step = step
-            for parameter in self._trained.values():
+            for parameter in self._module.parameters():
                 parameter.grad = None  # It belongs to other weights.
             self._advance_schedulers(schedulers, positions, lr)
             notify(f"rank {self._world.rank} has the others' weights, and goes on from step {step}")

@@ -130,13 +130,13 @@ def state(subject: OptimizerSpec) -> None:
             name: weights.deserialize_entry(weights.serialize_entry(entry))
             for name, entry in weights.collect_entries(named, stepper).items()
         }
-        exchange_state = OptimizerExchange(stepper, list(named.values())).state_dict()
+        exchange_state = OptimizerExchange(stepper, list(named.values())).collect_state()
         resumed_model = small_model()
         resumed_optimizer = _over(subject, resumed_model, 0.01)
         weights.load_entries(saved, dict(resumed_model.named_parameters()), resumed_optimizer)
         if exchange_state:
             resumed = OptimizerExchange(resumed_optimizer, list(resumed_model.parameters()))
-            resumed.load_state_dict(exchange_state)
+            resumed.restore_state(exchange_state)
         _train(model, stepper, range(5, 10))
         _train(resumed_model, resumed_optimizer, range(5, 10))
         need(equal(_values(model), _values(resumed_model)), "other parameters than without a stop")
