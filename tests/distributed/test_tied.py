@@ -192,9 +192,9 @@ def unfreeze(rank: int, world_size: int) -> None:
     modules: dict[int, nn.Module] = {0: Tied(0, weight), 3: Tied(3, weight)}
     stages, schedule, _ = build(rank, world_size, Case("1F1B", 4), modules)
     tied = {"embedding": weight} if rank in (0, 3) else None
-    pipeline = tw.Pipeline(schedule, stages, tw.Plan("int8", "int8"), tied=tied, deadline=20)
-    weight.requires_grad_(True)
+    pipeline = tw.Pipeline(schedule, stages, tw.Plan("raw", "raw"), tied=tied, deadline=20)
     ids, x, y = batch(0)
+    weight.requires_grad_(True)
     with pytest.raises((ValueError, tw.PeerAborted), match="'embedding' was frozen when"):
         pipeline.step(*((x,) if rank == 0 else ()), target=y, sample_ids=ids)
 

@@ -717,7 +717,6 @@ class Pipeline:
         """Run a training step, after all ranks have agreed on its plan."""
         self._frozen.commit_inputs()
         with self._failures.broadcast_errors():
-            self._setup.refuse_unfrozen_ties()
             if self.link_schemes.has_row_state:
                 self._references.acquire(plan, self._control.gather_result)
             divisor = len(plan.microbatches) if self._setup.mean_loss else 1
@@ -728,6 +727,7 @@ class Pipeline:
             self._losses, metrics = self._run_schedule(plan, request, num_targets)
             if self.tied_rows is not None:
                 self.tied_rows.end_step()
+            self._setup.refuse_unfrozen_ties()
             loss = self._reduce_losses(self._losses, plan)
             aux_loss = routers.end_step() if routers else None
             totals = loss, self._count_target_tokens(request.target), self._stop_requested, metrics
