@@ -21,10 +21,15 @@ from tests.distributed import (
     test_data_parallel,
     test_fast_edges,
     test_frozen,
+    test_fsdp_groups,
     test_losses,
     test_own_pipelines,
+    test_replica_states,
     test_sharded_meshes,
 )
+from tests.distributed.drawn_replicas.cases import draw_case
+from tests.distributed.drawn_replicas.checks import check_seed
+from tests.distributed.drawn_replicas.suite import SEEDS
 from tests.distributed.pool import Pool
 from tests.distributed.setup import Case, merged, run
 from tests.pipeline import test_engine
@@ -46,6 +51,9 @@ test_a_frozen_stage = test_frozen.test_what_torch_hands_to_a_frozen_stage_is_tak
 test_the_hook_of_ddp = test_data_parallel.test_without_loss_the_hook_is_torch_s_ddp
 test_fsdp2 = test_data_parallel.test_fsdp2_without_loss_is_fsdp2
 test_fsdp2_in_few_bits = test_data_parallel.test_fsdp2_takes_few_bits
+test_fsdp2_with_two_dtypes = test_fsdp_groups.test_gradients_of_two_dtypes_are_not_lost
+test_fsdp2_with_experts = test_fsdp_groups.test_experts_on_another_mesh_are_compressed
+test_replica_checkpoints = test_replica_states.test_a_distributed_checkpoint_resumes_to_the_bit
 test_hsdp = test_sharded_meshes.test_replicas_get_the_same_gradients_in_few_bits
 test_hsdp_with_a_factor = test_sharded_meshes.test_hsdp_divides_by_the_given_factor
 test_sharded_clipping = test_sharded_meshes.test_sharded_stages_are_clipped_as_one_process
@@ -120,6 +128,13 @@ def test_a_schedule_trains_as_on_torchs_own_stages(pool: Pool, schedule: str) ->
     assert merged(exact) == merged(stock)
     assert coded[0].losses == pytest.approx(exact[0].losses, rel=1e-2)
     assert coded[0].losses != exact[0].losses
+
+
+@pytest.mark.parametrize("seed", SEEDS[:12])
+def test_a_drawn_data_parallel_run_holds(pool: Pool, seed: int) -> None:
+    if draw_case(seed).wrapper == "trainer":
+        pytest.importorskip("transformers")  # The install for TORCH=... has none.
+    check_seed(pool, seed)
 
 
 @pytest.mark.parametrize("starts_here", [True, False])

@@ -224,6 +224,10 @@ SUITES = {
         "tests/distributed/drawn/suite.py",
         parts=2,
     ),
+    "replicas": Suite(
+        "seeded data-parallel runs that freeze, skip and resume, beside plain torch",
+        "tests/distributed/drawn_replicas/suite.py",
+    ),
     "real-gradients": Suite(
         "the gradients of SmolLM2-135M under compress_pipeline and tw.Pipeline; it downloads that",
         "tests/distributed/real_gradients.py",
