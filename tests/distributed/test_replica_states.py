@@ -104,12 +104,19 @@ def load(rank, world, name, states):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["reducer", "adaptive", "ddp", "fsdp", "local steps", "adam"])
+@pytest.mark.parametrize("name", ["reducer", "adaptive", "fsdp", "local steps", "adam"])
 def test_fewer_ranks_go_on_without_residuals_after_a_note(pool, name):
     states = pool.run(save, name, world_size=3)
     for weights, notes in pool.run(load, name, states):
         assert notes == 1
         assert all(x.isfinite().all() for x in weights)
+
+
+@pytest.mark.long
+def test_a_state_without_residuals_loads_on_any_rank(pool):
+    first, _ = pool.run(save, "ddp")
+    results = pool.run(load, "ddp", [first] * 3, world_size=3)
+    assert [notes for _, notes in results] == [0] * 3
 
 
 def load_the_wrong_state(rank, world, name):
@@ -135,6 +142,7 @@ def load_after_get_state_dict(rank, world):
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     get_optimizer_state_dict(model, optimizer)
     model.load_state_dict({"weight": torch.tensor([[10.0]])})
+    steps.load_state_dict(steps.state_dict())  # as from a checkpoint of step 0
     model(torch.tensor([1.0 + 2 * rank])).backward()
     optimizer.step()
     steps.step()

@@ -112,6 +112,13 @@ def make_mistakes(rank, world):
     with pytest.raises(ValueError, match=r"holds shard . of 2, but its state is for shard . of 2"):
         tw.LocalSteps(model, 4, group).load_state_dict({key: states[rank ^ 1]})
 
+    steps = tw.LocalSteps(model, 4, group)
+    model.load_state_dict({name: x.clone() for name, x in model.state_dict().items()}, assign=True)
+    with pytest.raises(ValueError, match=r"'0.weight' was added or replaced"):
+        steps.step()
+    with pytest.raises(ValueError, match="on the meta device"):
+        tw.LocalSteps(nn.Linear(2, 2, device="meta"), 4, group)
+
     model, mesh = make_model("tensor")
     with pytest.raises(tw.SpecError, match=r"lgreco.*several ranks of a replica hold '2.bias'"):
         tw.LocalSteps(model, 4, group, "lgreco(int4)")

@@ -386,6 +386,11 @@ class Averager:
         for bucket, numbers in enumerate(self.split()):
             self._bucket(bucket, tuple(numbers))
 
+    @property
+    def has_state(self) -> bool:
+        """Whether the exchange keeps tensors between steps, such as residuals."""
+        return any(averaging.state() for averaging in self._buckets.values())
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return copies of this rank's state, by plain names."""
         self._follow_group()

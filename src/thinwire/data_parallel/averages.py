@@ -159,7 +159,10 @@ class Averages(Replicating):
             A dictionary whose only key names the global rank, so that the states of all ranks can
             be in one checkpoint of ``torch.distributed.checkpoint``. ``torch.save`` accepts it too.
         """
-        return pack_state(self.collect_state(), [self.peers], self.averager.model.shards)
+        state = self.collect_state()
+        is_own = self.averager.has_state or self.overlaps or not self.agrees
+        shards = self.averager.model.shards if is_own or self.common() else ""
+        return pack_state(state, [self.peers] if is_own else [], shards)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore this rank's state. All ranks must load theirs, from the same checkpoint.

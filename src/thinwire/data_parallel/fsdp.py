@@ -204,7 +204,7 @@ class CompressedFSDP:
             state |= {f"worker.{number}.{i}": x.clone() for i, x in scatter.residuals.items()}
         for number, replicas in self._replica_means.items():
             state |= add_prefix(f"replicas.{number}.", replicas.collect_state())
-        return pack_state(state, self._list_peers())
+        return pack_state(state, [] if self._kept is None else self._list_peers())
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore this rank's state. All ranks must load theirs, from the same checkpoint.

@@ -461,13 +461,14 @@ class LocalSteps(Averages):
             state["samples"] = torch.tensor(self._samples, dtype=torch.float64)
         # With overlap, this says how the result that is due will be applied.
         state["skipped"] = torch.tensor(self.skipped)
+        state["started"] = torch.tensor(self._has_started)
         return state | {"steps": torch.tensor(self.steps_taken)}
 
     def restore_state(self, state: Mapping[str, Tensor], fits_ranks: bool = True) -> None:
         steps = read_count(state, "steps")
         self.wait()
         averager = self.averager.prepared(select_prefix("exchange.", state), fits_ranks)
-        own = ("steps", "samples", "skipped", "exchange", "buffer")
+        own = ("steps", "samples", "skipped", "started", "exchange", "buffer")
         outer_state = {key: x for key, x in state.items() if key.partition(".")[0] not in own}
         self.outer.restore_state(outer_state, averager)
         self.averager.adopt(averager)
@@ -475,7 +476,7 @@ class LocalSteps(Averages):
         self.steps_taken = steps
         self._samples = float(state.get("samples", 0.0))
         self.skipped = bool(state.get("skipped", False))
-        self._has_started = True
+        self._has_started = bool(state.get("started", True))
         self._compared = self._gossips  # With gossip, the replicas are meant to differ.
         self._uncompared = []
         self._begin_round()

@@ -45,12 +45,19 @@ class Model:
         for name, parameter in self.module.named_parameters():
             if id(parameter) in self._names_by_id or not parameter.requires_grad:
                 continue
-            # FSDP2 registers a whole parameter in the place of its shard while it is gathered.
-            if not isinstance(self._of_module.get(name), DTensor):
+            if not _is_gathered(parameter, self._of_module.get(name)):
                 raise ValueError(
                     f"the parameter {name!r} was added or replaced after the exchange was set up, "
-                    "so it is not averaged; finish the model first, with fully_shard if you use it"
+                    "so it is not averaged; set it up after fully_shard, and after loading with "
+                    "assign=True"
                 )
+
+
+def _is_gathered(parameter: Tensor, shard: Tensor | None) -> bool:
+    """Return whether ``parameter`` may be one that FSDP2 has gathered in the place of ``shard``."""
+    if not isinstance(shard, DTensor):
+        return False
+    return not isinstance(parameter, DTensor) or parameter.device_mesh != shard.device_mesh
 
 
 def to_model(params: Params) -> Model:
@@ -63,6 +70,10 @@ def to_model(params: Params) -> Model:
         name, parameter = item if isinstance(item, tuple) else (str(number), item)
         if not isinstance(parameter, nn.Parameter):
             raise ValueError(f"{name!r} is a {type(parameter).__name__}, not a parameter")
+        if parameter.is_meta and parameter.requires_grad:
+            raise ValueError(
+                f"{name!r} is on the meta device; initialize or load the weights first"
+            )
         distinct.setdefault(id(parameter), (name, parameter))
     if not distinct:  # such as a generator that an optimizer has used up
         raise ValueError("there is no parameter")

@@ -36,7 +36,10 @@ def name_rank() -> str:
 def pack_state(
     content: Mapping[str, Any], groups: Sequence[Peers], shards: str = ""
 ) -> dict[str, Any]:
-    """Return the ``content`` of a rank that averages its ``shards`` in these ``groups``."""
+    """Return a ``content`` that belongs to this rank's ``shards`` and its places in ``groups``.
+
+    Without groups it is equal on all replicas, so that one rank may save it for all.
+    """
     ranks = [peers.rank for peers in groups]
     sizes = [peers.size for peers in groups]
     return {name_rank(): (dict(content), ranks, sizes, shards)}
@@ -53,19 +56,22 @@ def unpack_state(state: Mapping[str, Any], groups: Sequence[Peers], shards: str 
     """Return this rank's content; raises ValueError if it is that of another rank or shard."""
     if not is_packed(state):  # Runs store the content alone, and earlier releases returned it.
         return RankState(state, fits_ranks=True)
-    match state.get(name_rank()):
-        case (Mapping() as content, [*ranks], [*sizes], str(saved_shards)):
+    is_own = name_rank() in state
+    match state[name_rank()] if is_own else next(iter(state.values())):
+        case (Mapping() as content, [*ranks], [*sizes], str(saved_shards)) if is_own or not ranks:
             pass
         case _:
             raise ValueError(
                 f"the state has no exchange of {name_rank()}: save it on every rank, and load it "
                 "on the same one"
             )
-    if saved_shards != shards:
+    if saved_shards and saved_shards != shards:
         raise ValueError(
             f"{name_rank()} holds {shards}, but its state is for {saved_shards}: resume on the "
             "same mesh, or leave the exchange's state out"
         )
+    if not ranks:
+        return RankState(content, fits_ranks=True)
     own_sizes = [peers.size for peers in groups]
     if sizes != own_sizes:
         _LOG.warning(

@@ -18,7 +18,7 @@ from thinwire.data_parallel.averager import BUCKET, Averaged
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange_of_gradients
 from thinwire.data_parallel.model import Params, to_model
-from thinwire.data_parallel.placements import local
+from thinwire.data_parallel.placements import local, sum_over_mesh
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.data_parallel.trained import ParameterAverager
 from thinwire.network import Transport, TransportError
@@ -125,7 +125,8 @@ class GradientReducer(Averages):
                 Residuals are kept unscaled, and the averaged gradients remain scaled.
 
         Returns:
-            True if the optimizer's step must be skipped. The result is the same on all ranks.
+            True if the optimizer's step must be skipped. The result is the same on all ranks, also
+            on those of other shards.
 
         Raises:
             ValueError: If ``scale`` is not a positive, finite number, or if a parameter was added
@@ -133,7 +134,12 @@ class GradientReducer(Averages):
             LinkError: If another rank can no longer be reached.
             PeerAborted: If another rank has aborted. The message gives its reason.
         """
-        self.settle(self.average_gradients(scale, None).finite)
+        is_finite = self.average_gradients(scale, None).finite
+        mesh = self.averager.model.mesh
+        if mesh is not None:  # The other shards of this replica must skip the same steps.
+            (failures,) = sum_over_mesh([float(not is_finite)], mesh)
+            is_finite = not failures
+        self.settle(is_finite)
         return self.skipped
 
     def average(self, scale: float, told: Any) -> list[Any]:

@@ -293,7 +293,8 @@ class QuantizedAdam(Optimizer):
         tensors = {"steps": torch.tensor(self._steps)}
         tensors |= add_prefix("exact.", self._exact.state_dict())
         tensors |= add_prefix("compressed.", self._compressed.state_dict())
-        return pack_optimizer(super().state_dict(), "exchange", tensors, self.peers)
+        peers = self.peers if self._compressed.has_state else None
+        return pack_optimizer(super().state_dict(), "exchange", tensors, peers)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore this rank's optimizer state.

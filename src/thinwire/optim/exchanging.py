@@ -39,7 +39,10 @@ def number_parameters(parameters: Sequence[Any], module: nn.Module | None) -> Mo
 def pack_optimizer(
     torch_state: dict[str, Any], key: str, tensors: Mapping[str, Tensor], peers: Peers | None
 ) -> dict[str, Any]:
-    """Return torch's state with this rank's ``tensors`` under ``key``."""
+    """Return torch's state with this rank's ``tensors`` under ``key``.
+
+    ``peers`` is None if the tensors are equal on all ranks.
+    """
     # A new optimizer has no moments, so torch.distributed.checkpoint would load none.
     content = {"tensors": dict(tensors), "state": torch_state["state"]}
     return torch_state | {key: pack_state(content, [] if peers is None else [peers])}

@@ -242,7 +242,8 @@ class HALP(Optimizer):
         # tensors are replaced, never changed, so that this is a snapshot
         state["state"] = {number: dict(kept) for number, kept in state["state"].items()}
         progress = {"steps": torch.tensor(self.steps), **exchanges}
-        return pack_optimizer(state, "progress", progress, self.peers)
+        has_residuals = self._means is not None and self._means.has_state
+        return pack_optimizer(state, "progress", progress, self.peers if has_residuals else None)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue from this rank's ``state_dict``; raises ValueError if it does not fit."""

@@ -66,6 +66,11 @@ class Means:
                 means[averager.positions[number]] = mean.view(averager.parameters[number].shape)
         return means
 
+    @property
+    def has_state(self) -> bool:
+        """Whether the exchange keeps tensors between steps, such as residuals."""
+        return self._coded.has_state
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return the state of this rank's exchange."""
         return add_prefix(_CODED, self._coded.state_dict())

@@ -150,10 +150,8 @@ class Run:
             return
         if self.case.wrapper == "reducer":
             self.exchange.reduce()
-        skipped = torch.tensor(int(self.exchange.skipped))
-        if self.case.wrapper == "reducer" and self.case.shards:  # It sees only its own shards.
-            dist.all_reduce(skipped, dist.ReduceOp.MAX)
-        assert bool(skipped) == self.case.is_skipped(step), f"skipped is wrong in step {step}"
+        skipped = self.exchange.skipped
+        assert skipped == self.case.is_skipped(step), f"skipped is wrong in step {step}"
         if not skipped:
             self.optimizer.step()
 
