@@ -54,6 +54,9 @@ TIMEOUT_S = 220
 #: The command lines that run to their end, and a pattern of their output or of their SVG file.
 WHOLE = {
     f"data_parallel.adaptive_compression gpt {SMOL} --steps 2": r"Instruct  sidco:0.001  \d",
+    "data_parallel.sharded_diloco --rounds 1 --seeds 1 --json out.json": (
+        r'"spec": "sparseloco", .*"sent_bytes": \d'
+    ),
     "fewer_bits.depth --report": r"\| lora \| 8 \|.* ± ",
     "fewer_bits.long_run --plot plot.png": r"\| Validation loss \|.* ± ",
     "finetune.against_trl --quick --runs one --turns 1 --chats 32 --lengths 8 16 --trl-rows 8": (
