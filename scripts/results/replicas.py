@@ -13,6 +13,7 @@ from scripts.results.tables import (
     find_row,
     find_seconds,
     format_increase,
+    format_mean,
     get_study_loss,
     select_rows,
 )
@@ -83,6 +84,22 @@ def tabulate_local_steps() -> Table:
             label += f" with `--parallel.outer-lr {run['outer-lr']}`"
         rows.append([label, run["steps"], f"{run['val_loss']:.3f}", f"{run['train_s']:.0f}"])
     return Table(["", "Steps", "Loss", "Seconds"], rows, [sources.LOCAL_STEPS])
+
+
+def tabulate_sharded_diloco() -> Table:
+    runs = sources.SHARDED_DILOCO.read_rows()
+    diloco = select_rows(runs, spec="ef(int4:symmetric)")
+    sparse = select_rows(runs, spec="sparseloco")
+    get_loss = operator.itemgetter("val_loss")
+    sent = [statistics.mean(run["sent_bytes"] for run in group) for group in (diloco, sparse)]
+    losses = [format_mean([*map(get_loss, group)], ".3f") for group in (diloco, sparse)]
+    increase = format_increase(sparse, diloco, get_loss, 3)
+    rows = [
+        ["DiLoCo in 4 bits", f"{sent[0] / 1e3:,.0f}", "", losses[0], ""],
+        ["`sparseloco`", f"{sent[1] / 1e3:,.0f}", f"{sent[0] / sent[1]:.1f}", losses[1], increase],
+    ]
+    header = ["", "kB sent by a replica", "Times fewer bytes", "Loss", "Loss above DiLoCo"]
+    return Table(header, rows, [sources.SHARDED_DILOCO])
 
 
 def tabulate_sparseloco() -> Table:

@@ -171,6 +171,11 @@ LOCAL_STEPS = Source(
 SPARSELOCO = dataclasses.replace(
     LOCAL_STEPS, command="benchmarks.data_parallel.rare_exchanges loss few-rounds --json NEW"
 )
+SHARDED_DILOCO = Source(
+    "results/sharded_diloco.json",
+    "benchmarks.data_parallel.sharded_diloco --seeds 2 --json NEW",
+    "5e307ae4",
+)
 
 CARD_COUNTS = Source(
     "results/card_counts.json", "benchmarks.finetune.card_counts", "9835437f", _NO_CARD
