@@ -67,6 +67,8 @@ if done:
         model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
     )
     local_steps.load_state_dict(state["diloco"])
+    if dist.get_rank() == 0:
+        print(f"resuming after step {done}", flush=True)
 
 for step in range(done + 1, options.steps + 1):
     torch.manual_seed(step * ranks + dist.get_rank())  # A resumed run draws the same samples.

@@ -542,3 +542,21 @@ def _fsdp_resumed(rank: int, world: int, spec: str) -> bool:
 @pytest.mark.parametrize("spec", ["int4:symmetric,round=stochastic", "ef(int4:symmetric)"])
 def test_fsdp2_goes_on_as_if_it_had_not_stopped(pool: Pool, spec: str) -> None:
     assert all(pool.run(_fsdp_resumed, spec, world_size=2))
+
+
+def _wrap_with_options(rank: int, world: int) -> list[list[float]]:
+    model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False))
+    skipping = DistributedDataParallel(copy.deepcopy(model), skip_all_reduce_unused_params=True)
+    with pytest.raises(ValueError, match="skip_all_reduce_unused_params"):
+        tw.compress_ddp(skipping)
+    model[1].weight = nn.init.ones_(model[0].weight)
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["0.weight"])
+    ddp = DistributedDataParallel(model)
+    tw.compress_ddp(ddp, "raw")
+    ddp(torch.tensor([1.0 + 2 * rank])).backward()
+    return model[0].weight.grad.tolist()
+
+
+@pytest.mark.long
+def test_ddp_skips_no_bucket_and_no_tied_weight(pool: Pool) -> None:
+    assert pool.run(_wrap_with_options, world_size=2) == [[[4.0]]] * 2

@@ -32,13 +32,14 @@ def gather(model):
     return [getattr(p, "full_tensor", p.clone)().detach() for p in model.parameters()]
 
 
-def train(rank, world, layout, spec, fails=False, **options):
+def train(rank, world, layout, spec, fails=False, is_list=False, **options):
     model, mesh = make_model(layout)
     optimizer = torch.optim.SGD(model.parameters(), 0.05, foreach=False)
     x = torch.randn(16, 64, generator=torch.Generator().manual_seed(rank // 2))
     with torch.no_grad():  # An evaluation leaves FSDP2's root unsharded.
         model(x)
-    steps = tw.LocalSteps(model, 4, mesh["replicate"].get_group(), spec, **options)
+    params = list(model.parameters()) if is_list else model
+    steps = tw.LocalSteps(params, 4, mesh["replicate"].get_group(), spec, **options)
     for step in range(11):
         optimizer.zero_grad()
         (model(x) - x[:, :1]).square().mean().backward()
@@ -55,8 +56,8 @@ def train(rank, world, layout, spec, fails=False, **options):
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"overlap": 1, "fragments": 2}, {"weighted": True}, {"fails": True}],
-    ids=["plain", "overlap", "weighted", "one shard is not finite"],
+    [{}, {"is_list": True}, {"overlap": 1, "fragments": 2}, {"weighted": True}, {"fails": True}],
+    ids=["plain", "a list", "overlap", "weighted", "one shard is not finite"],
 )
 def test_shards_reach_the_weights_of_whole_replicas(pool, options):
     expected = pool.run(train, "whole", "raw", world_size=4, **options)
@@ -118,6 +119,9 @@ def make_mistakes(rank, world):
         steps.step()
     with pytest.raises(ValueError, match="on the meta device"):
         tw.LocalSteps(nn.Linear(2, 2, device="meta"), 4, group)
+
+    with pytest.raises(ValueError, match="mesh spans these replicas"):
+        tw.LocalSteps(fully_shard(nn.Linear(2, 2), mesh=mesh), 4, group)
 
     model, mesh = make_model("tensor")
     with pytest.raises(tw.SpecError, match=r"lgreco.*several ranks of a replica hold '2.bias'"):

@@ -159,7 +159,7 @@ class Averager:
         self._divide = divide
         if not isinstance(bucket, int) or bucket < 1:
             raise ValueError(f"bucket={bucket!r} is no number of values")
-        self._drop_state()
+        self.drop_state()
         self.set_tensors(tensors)
         self._compare(tensors, {"bucket": bucket, **(settings or {})})
         self._steps = self._settled = 0  # begun and ended, including discarded ones
@@ -168,7 +168,8 @@ class Averager:
         self._spent = {"wall_s": 0.0, "cpu_s": 0.0}
         self.optimizer: torch.optim.Optimizer | None = None
 
-    def _drop_state(self) -> None:
+    def drop_state(self) -> None:
+        """Forget all buckets and their state."""
         self._buckets: dict[int, Averaging] = {}
         self._bucket_of: dict[int, tuple[int, ...]] = {}
         self._unassigned: dict[str, Tensor] = {}  # state of tensors that are in no bucket now
@@ -248,7 +249,7 @@ class Averager:
             self._generation = self.peers.generation
             self._active = _among(self.exchange, self.peers)
             self._steps = self._settled
-            self._drop_state()
+            self.drop_state()
             self.form()
 
     def add(self, bucket: int, numbers: Sequence[int], tensors: Sequence[Tensor | None]) -> None:
@@ -417,7 +418,7 @@ class Averager:
 
     def fill(self, state: Mapping[str, Tensor], fits_ranks: bool) -> None:
         """Load ``state`` into new buckets. After a ValueError, the averager is of no use."""
-        self._drop_state()
+        self.drop_state()
         self.count_from(read_count(state, "steps"))
         state = _upgrade_state(state, self._members)
         spec = state.get("spec")
@@ -425,7 +426,10 @@ class Averager:
             raise ValueError("the state has no 'spec': it was not saved by a gradient exchange")
         saved_spec = bytes(spec.cpu().contiguous().numpy()).decode("utf-8", "replace")
         if respell_spec(saved_spec, exchange) != str(self.exchange):
-            raise ValueError(f"the state is of {saved_spec[:80]!r}, not of {str(self.exchange)!r}")
+            raise ValueError(
+                f"the state is of {saved_spec[:80]!r}, not of {str(self.exchange)!r}; resume with "
+                "the saved exchange"
+            )
         self.form()
         if not fits_ranks:
             return

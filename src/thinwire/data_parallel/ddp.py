@@ -28,7 +28,7 @@ from torch.utils.hooks import RemovableHandle
 
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
-from thinwire.data_parallel.model import Model
+from thinwire.data_parallel.model import Model, to_model
 from thinwire.data_parallel.reducer import DEFAULT, check_seed, flat, make_peers, put_into
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.data_parallel.trained import ParameterAverager
@@ -247,10 +247,15 @@ def compress_ddp(
             f"compress_ddp takes a DistributedDataParallel, not {type(ddp).__name__}; FSDP2 has "
             "tw.compress_fsdp, anything else tw.GradientReducer"
         )
-    ignored = set(getattr(ddp, "parameters_to_ignore", ()))
-    model = Model(
-        [(n, p) for n, p in ddp.module.named_parameters() if n not in ignored], ddp.module
-    )
+    if ddp.skip_all_reduce_unused_params:
+        raise ValueError(
+            "compress_ddp waits for DDP's last bucket, which skip_all_reduce_unused_params may "
+            "leave out; wrap the model without that option"
+        )
+    # DDP reduces a tied parameter unless all its names are ignored.
+    named = ddp.module.named_parameters(remove_duplicate=False)
+    reduced = to_model((name, p) for name, p in named if name not in ddp.parameters_to_ignore)
+    model = Model(reduced.parameters, ddp.module)
     parameters = [(name, p) for name, p in model.parameters if p.requires_grad]
     gradient_exchange = exchange_of_gradients(spec)
     check_seed(seed)

@@ -317,7 +317,10 @@ class _AllGather(_Allocates):
     ) -> dist.Work | None:
         refuse_graph_capture()
         peers = self._peers
-        _check_group(peers, group)
+        if group.size() != peers.size:
+            raise ValueError(
+                "params does not work with a number as reshard_after_forward; leave either out"
+            )
         with peers.shared():
             peers.begin_step()
             seed = self._state.seed(1)

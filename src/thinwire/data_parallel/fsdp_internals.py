@@ -1,4 +1,4 @@
-"""The undocumented parts of FSDP2 that ``compress_fsdp`` uses.
+"""The undocumented parts of FSDP2 that the exchanges use.
 
 FSDP2's public methods take one collective for a whole module, and do not say which parameters are
 in its buffer. A release of torch that changes these parts needs a change only here.
@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.distributed._composable_state import _module_state_mapping
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 
 #: The attribute in which FSDP2's record of a parameter has its ``ParameterGroup`` and its index.
@@ -26,6 +28,13 @@ class ShardedParameter(NamedTuple):
     parameter: nn.Parameter
     shape: torch.Size
     dim: int
+
+
+class Shard(NamedTuple):
+    """The parameter that FSDP2 trains, and the module that gathers it."""
+
+    parameter: nn.Parameter
+    module: FSDPModule
 
 
 class ParameterGroup:
@@ -86,6 +95,24 @@ class ParameterGroup:
 def list_groups(module: Any) -> list[ParameterGroup]:
     """Return the groups of an FSDP2 module's own parameters."""
     return [ParameterGroup(group) for group in module._get_fsdp_state()._fsdp_param_groups]
+
+
+def map_shards() -> dict[int, Shard]:
+    """Return the shards of all FSDP2 modules, by the id of each parameter that stands for one.
+
+    While a module is gathered, as the root is after an evaluation, it shows other parameters than
+    it trains.
+    """
+    shards = {}
+    modules: list[Any] = [x for x in list(_module_state_mapping) if isinstance(x, FSDPModule)]
+    for module in modules:
+        for group in module._get_fsdp_state()._fsdp_param_groups:
+            for record in group.fsdp_params:
+                for form in ("sharded_param", "_unsharded_param", "_sharded_post_forward_param"):
+                    parameter = getattr(record, form, None)
+                    if parameter is not None:
+                        shards[id(parameter)] = Shard(record.sharded_param, module)
+    return shards
 
 
 @functools.cache

@@ -24,13 +24,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
 from thinwire.codecs.finite import are_finite
 from thinwire.data_parallel.averager import Averaged, hash_tensors
 from thinwire.data_parallel.averages import Averages
-from thinwire.data_parallel.exchanges import Exchange, exchange
+from thinwire.data_parallel.exchanges import Exchange, Peers, exchange
 from thinwire.data_parallel.exchanges.local import check_rounds, suits_local_steps
 from thinwire.data_parallel.first_step import WAITING
 from thinwire.data_parallel.model import Model, Params, to_model
@@ -179,6 +180,8 @@ class LocalSteps(Averages):
         averager = ParameterAverager(
             model, peers, gradient_exchange, seed, settings=settings, divide=divide
         )
+        if transport is None and not isinstance(group, Peers):
+            _refuse_shared_mesh(model, group)
         averager.uploads_means = False
         super().__init__(averager)
         self.outer: Internal[OuterOptimizer] = OuterOptimizer(averager, lr, momentum, nesterov)
@@ -510,6 +513,18 @@ def _divide(tensors: Sequence[Tensor], count: int) -> list[list[int]]:
         middle = end - sizes[number] / 2
         fragments[min(int(count * middle / max(sum(sizes), 1)), count - 1)].append(number)
     return fragments
+
+
+def _refuse_shared_mesh(model: Model, group: dist.ProcessGroup | None) -> None:
+    """Raise ValueError if the model's mesh spans the replicas, as with HSDP on the whole mesh."""
+    if model.mesh is None:
+        return
+    ranks = set(dist.get_process_group_ranks(group or dist.group.WORLD))
+    if len(ranks & set(model.mesh.mesh.flatten().tolist())) > 1:
+        raise ValueError(
+            "the model's mesh spans these replicas, so they communicate in every step; give "
+            'fully_shard only the ranks of one replica, as in mesh["shard"]'
+        )
 
 
 def _get_buffers(model: Model) -> dict[str, Tensor]:

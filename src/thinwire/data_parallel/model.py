@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
-from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor import DTensor
 
+from thinwire.data_parallel.fsdp_internals import Shard, map_shards
 from thinwire.data_parallel.placements import find_mesh, name_shards
 
 Params = nn.Module | Iterable[nn.Parameter] | Iterable[tuple[str, nn.Parameter]]
@@ -26,44 +25,51 @@ class Model:
     def __init__(
         self, parameters: Sequence[tuple[str, nn.Parameter]], module: nn.Module | None
     ) -> None:
-        self.parameters = list(parameters)
+        shards = map_shards()
+        self.parameters = _replace_gathered(parameters, shards)
         self.module = module
-        self.mesh = find_mesh(parameter for _, parameter in parameters)
-        self.shards = name_shards(parameter for _, parameter in parameters)
-        self._of_module = {} if module is None else dict(module.named_parameters())
-        self._names_by_id = {id(parameter): name for name, parameter in self._of_module.items()}
+        self.mesh = find_mesh(parameter for _, parameter in self.parameters)
+        self.shards = name_shards(parameter for _, parameter in self.parameters)
+        self._fsdp_modules = {shards[id(p)].module for _, p in self.parameters if id(p) in shards}
+        of_module = [] if module is None else _replace_gathered(module.named_parameters(), shards)
+        self._names = {parameter: name for name, parameter in of_module}
 
     def get_name(self, position: int) -> str:
         """Return a parameter's name for a message; a user may have given none."""
         name, parameter = self.parameters[position]
-        return self._names_by_id.get(id(parameter), name)
+        return self._names.get(parameter, name)
 
     def refuse_added(self) -> None:
         """Raise ValueError if the module trains a parameter that it did not have at first."""
         if self.module is None:
             return
-        for name, parameter in self.module.named_parameters():
-            if id(parameter) in self._names_by_id or not parameter.requires_grad:
-                continue
-            if not _is_gathered(parameter, self._of_module.get(name)):
+        unknown = [(n, p) for n, p in self.module.named_parameters() if p not in self._names]
+        if not unknown:
+            return
+        for name, parameter in _replace_gathered(unknown, map_shards()):
+            if parameter.requires_grad and parameter not in self._names:
                 raise ValueError(
-                    f"the parameter {name!r} was added or replaced after the exchange was set up, "
-                    "so it is not averaged; set it up after fully_shard, and after loading with "
-                    "assign=True"
+                    f"the parameter {name!r} was added or replaced after this exchange was set up, "
+                    "which does not average it; replace the exchange by a new one, after "
+                    "fully_shard and after loading with assign=True"
                 )
 
+    def reshard(self) -> None:
+        """Free the whole parameters that FSDP2 has gathered, so that it reads its shards again."""
+        for module in self._fsdp_modules:
+            module.reshard()
 
-def _is_gathered(parameter: Tensor, shard: Tensor | None) -> bool:
-    """Return whether ``parameter`` may be one that FSDP2 has gathered in the place of ``shard``."""
-    if not isinstance(shard, DTensor):
-        return False
-    return not isinstance(parameter, DTensor) or parameter.device_mesh != shard.device_mesh
+
+def _replace_gathered(
+    parameters: Iterable[tuple[str, nn.Parameter]], shards: Mapping[int, Shard]
+) -> list[tuple[str, nn.Parameter]]:
+    """Put FSDP2's shards in the place of the parameters that it has gathered."""
+    return [(name, shards[id(p)].parameter if id(p) in shards else p) for name, p in parameters]
 
 
 def to_model(params: Params) -> Model:
     """Return the parameters that ``params`` stands for; raises ValueError if there are none."""
     module = find_module(params)
-    reshard(module)  # After a forward pass, FSDP2's root shows other parameters than it trains.
     distinct: dict[int, tuple[str, nn.Parameter]] = {}
     items = params.named_parameters() if isinstance(params, nn.Module) else params
     for number, item in enumerate(items):
@@ -86,15 +92,6 @@ def find_module(params: Any) -> nn.Module | None:
     if inspect.isgenerator(params):
         params = inspect.getgeneratorlocals(params).get("self")
     return params if isinstance(params, nn.Module) else None
-
-
-def reshard(module: nn.Module | None) -> None:
-    """Free the whole parameters that FSDP2 has gathered, so that it reads its shards again."""
-    if module is None:
-        return
-    for child in module.modules():
-        if isinstance(child, FSDPModule):
-            child.reshard()
 
 
 def is_trained(parameter: Tensor) -> bool:

@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from thinwire.data_parallel.averager import Averaged, work_dtype
-from thinwire.data_parallel.model import reshard
 from thinwire.data_parallel.placements import local
 from thinwire.data_parallel.rank_state import add_prefix
 from thinwire.data_parallel.reducer import flat
@@ -107,14 +106,14 @@ class OuterOptimizer:
         """Set these parameters to their anchors."""
         for name in names:
             self._get_values(name).copy_(self.anchors[name])
-        reshard(self._averager.model.module)
+        self._averager.model.reshard()
 
     def rebase_parameters(self) -> None:
         """Set parameters to their anchors plus what was learned since ``mark_starts``."""
         for name, start in self.starts.items():
             values = self._copy_wide(name, start.device)
             self._get_values(name).copy_(values.sub_(start).add_(self.anchors[name]))
-        reshard(self._averager.model.module)
+        self._averager.model.reshard()
 
     def get_common(self) -> dict[str, Tensor]:
         """Return the anchors and the momentum, without a copy."""

@@ -107,7 +107,7 @@ class ParameterAverager(Averager):
         return super().state_dict() | {POSITIONS: torch.tensor(self.positions, dtype=torch.int64)}
 
     def fill(self, state: Mapping[str, Tensor], fits_ranks: bool) -> None:
-        self._drop_state()
+        self.drop_state()
         self.set_tensors(self._select(self._read_positions(state)))
         super().fill({name: x for name, x in state.items() if name != POSITIONS}, fits_ranks)
 

@@ -97,7 +97,7 @@ class OptimizerExchange(Replicating):
         return StepAgreement(self.peers, self._parameters)
 
     def collect_state(self) -> dict[str, Tensor]:
-        state = {}
+        state: dict[str, Tensor] = {}
         for kind, tensors in self._optimizer.state_dict().items():
             if kind in _TORCH_STATE:
                 continue
