@@ -24,7 +24,7 @@ def test_private_names_of_libraries_are_imported_in_the_files_of_internals_only(
             names = [*node.module.split("."), *(alias.name for alias in node.names)]
             if any(name.startswith("_") for name in names):
                 found.append(path.name)
-    assert {*found} == {"_torch_internals.py"}
+    assert {*found} == {"_torch_internals.py", "fsdp_internals.py"}
 
 
 def test_the_tasks_import_each_other_in_no_circle_and_their_interface_knows_none_of_them():

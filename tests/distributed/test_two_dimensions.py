@@ -136,7 +136,7 @@ def overflowing(rank: int, world: int) -> tuple[list[bool], dict[int, str], bool
     found, before, same = [], {}, True
     for step in range(4):
         ids, x, y = batch(2 * step + replica)
-        before = reducer.state_dict()
+        before = reducer.collect_state()
         if step == 2 and rank == 1:
             bad = next(iter(pipeline.stages[0].submod.parameters()))
             hook = bad.register_hook(lambda g: g * float("inf"))
@@ -145,7 +145,7 @@ def overflowing(rank: int, world: int) -> tuple[list[bool], dict[int, str], bool
             hook.remove()
         found.append(result.overflow)
         if result.overflow:
-            after = reducer.state_dict()
+            after = reducer.collect_state()
             same = all(torch.equal(before[k], after[k]) for k in before if k != "steps")
         else:
             optimizer.step()
