@@ -69,11 +69,9 @@ class LiecReducer(GradientReducer):
     def _rates(self) -> list[float]:
         """Return the learning rate of each parameter."""
         rates = {id(p): float(g["lr"]) for g in self._optimizer.param_groups for p in g["params"]}
-        for position, parameter in zip(
-            self.averager.positions, self.trained_parameters, strict=True
-        ):
+        for number, parameter in enumerate(self.trained_parameters):
             if id(parameter) not in rates:
-                name = self.averager.model.get_name(position)
+                name = self.averager.model.get_name(self.averager.positions[number])
                 raise ValueError(f"the optimizer lacks some of the parameters, such as {name!r}")
         return [rates[id(p)] for p in self.trained_parameters]
 

@@ -27,7 +27,6 @@ def patch_ddp(
     """Pass each DDP model from now on to ``on_model``, and compress it if the settings say so."""
     # Nothing of ours is kept in a model, which the script may copy or pickle.
     tracked = weakref.WeakKeyDictionary[DistributedDataParallel, tuple[Weighting, TrainerView]]()
-
     states = weakref.WeakKeyDictionary[DistributedDataParallel, CompressedDDP]()
 
     def init_and_track(

@@ -102,7 +102,6 @@ class ScriptSteps:
         self._founders.keep_going = is_elastic
         self._module: nn.Module | None = None
         self._optimizer: Optimizer | None = None
-        self._trained: dict[int, nn.Parameter] = {}
         self._parameter_ids: set[int] = set()  # Frozen ones may be trained later.
         self.weighting = Weighting(config.parallel.weight_by_samples)
         self._reads = WeightReadTracker(config.parallel.sync_every or 1)
@@ -142,17 +141,16 @@ class ScriptSteps:
 
     def attach_model(self, module: nn.Module) -> None:
         """Take local steps with ``module``, which the script has wrapped in DDP (collective)."""
-        trained = {id(p): p for p in module.parameters() if p.requires_grad}
+        parameter_ids = {id(p) for p in module.parameters()}
         if self._module is not None:
-            if trained.keys() != self._trained.keys() or self._is_over:
+            if parameter_ids != self._parameter_ids or self._is_over:
                 raise ConfigError(
                     "the script trains a second DDP model, but local steps are for one; use "
                     "--gradients without --parallel.sync-every"
                 )
             return
         self._module = module
-        self._trained = trained
-        self._parameter_ids = {id(p) for p in module.parameters()}
+        self._parameter_ids = parameter_ids
         self.trainer = TrainerView()
         parallel = self._config.parallel
         # To ``LocalSteps`` each round is one step, since the steps are counted here.
@@ -235,7 +233,8 @@ class ScriptSteps:
         self._unaveraged_steps += 1
         # In a ring all-reduce, each rank sends all but one of ``size`` chunks twice.
         size = self._group.size
-        self.ddp_bytes += 2 * (size - 1) * sum(p.nbytes for p in self._trained.values()) // size
+        nbytes = sum(p.nbytes for p in self._steps.trained_parameters)
+        self.ddp_bytes += 2 * (size - 1) * nbytes // size
         if self._unaveraged_steps >= (self._config.parallel.sync_every or 1):
             self._sync_ranks(_EXCHANGE)
 
