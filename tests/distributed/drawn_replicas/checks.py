@@ -80,6 +80,9 @@ def _stands_still(case, reference, step, rank, name):
     """Return whether a step must leave a parameter alone, as it is frozen, unused or skipped."""
     if case.rounds:  # An exchange may still deliver the residual of an earlier round.
         return all(name in frozen for frozen in case.frozen[: step + 1])
+    has_gradient = name not in case.frozen[step] and not case.is_skipped(step)
+    if case.reduces_unused and has_gradient and (case.spec or "").startswith("ef("):
+        return False  # A gradient of zero delivers the residual of an earlier micro-batch.
     return torch.equal(reference[rank][step][name], reference[rank][step - 1][name])
 
 
