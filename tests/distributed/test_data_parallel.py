@@ -545,7 +545,7 @@ def test_fsdp2_goes_on_as_if_it_had_not_stopped(pool: Pool, spec: str) -> None:
 
 
 def _wrap_with_options(rank: int, world: int) -> list[list[float]]:
-    model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False))
+    model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1))
     skipping = DistributedDataParallel(copy.deepcopy(model), skip_all_reduce_unused_params=True)
     with pytest.raises(ValueError, match="skip_all_reduce_unused_params"):
         tw.compress_ddp(skipping)
