@@ -182,7 +182,7 @@ def _draw_unused(draw, case):
     rate = draw.choice([0, 0.3, 0.7])
     case.reduces_unused = case.shards > 0 and draw.random() < 0.3
     together = 1
-    if case.shards and not case.reduces_unused:
+    if case.shards and (not case.reduces_unused or _may_reorder_collectives(case)):
         # FSDP2 reduces a buffer of the gradients that exist, so its ranks must have the same ones.
         together = case.ranks if case.wrapper == "hsdp" else case.shards
     for step, first, block in itertools.product(
@@ -195,6 +195,22 @@ def _draw_unused(draw, case):
             # FSDP2 adds up these buffers until the all-reduce, and fails if their sizes differ.
             if case.defers != "all_reduce" and draw.random() < 0.5:
                 is_unused = draw.random() < rate
+
+
+def _may_reorder_collectives(case):
+    """Return whether, in some step, a block's output needs a gradient only if a layer is used.
+
+    FSDP2 reduces a module later if its input needs none. If its ranks differ in that, plain torch
+    mixes up their buffers, and crashes.
+    """
+    if not case.nested:
+        return False
+    for frozen, end in itertools.product(case.frozen, range(1, len(BLOCKS) + 1)):
+        layers = [layer for layer in LAYERS if layer.startswith(BLOCKS[:end])]
+        trained = [x for x in layers if not {f"{x}.weight", f"{x}.bias"} <= frozen]
+        if trained and all(layer.endswith(".optional") for layer in trained):
+            return True
+    return False
 
 
 def _draw_overflows(draw, case):
