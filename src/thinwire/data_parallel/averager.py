@@ -365,9 +365,7 @@ class Averager:
         averaging, taken = self._new_bucket(numbers), set(numbers)
         self._dissolve([b for b, of in self._bucket_of.items() if b == bucket or taken & set(of)])
         if self._unassigned:
-            averaging.load(_copy_state(averaging.state()) | self._unassigned)
-            for name in averaging.state():
-                self._unassigned.pop(name, None)
+            self._unassigned = assign_state(self._unassigned, averaging)
         self._buckets[bucket], self._bucket_of[bucket] = averaging, numbers
 
     def _dissolve(self, buckets: Iterable[int]) -> None:
@@ -386,11 +384,6 @@ class Averager:
         """Create the buckets of ``split``."""
         for bucket, numbers in enumerate(self.split()):
             self._bucket(bucket, tuple(numbers))
-
-    @property
-    def has_state(self) -> bool:
-        """Whether the exchange keeps tensors between steps, such as residuals."""
-        return any(averaging.state() for averaging in self._buckets.values())
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return copies of this rank's state, by plain names."""
@@ -447,6 +440,13 @@ class Averager:
     def adopt(self, prepared: Self) -> None:
         """Continue from a result of ``prepared``."""
         vars(self).update(vars(prepared))
+
+
+def assign_state(state: Mapping[str, Tensor], averaging: Averaging) -> dict[str, Tensor]:
+    """Load the entries of ``state`` that belong to a new ``averaging``, and return the others."""
+    averaging.load(_copy_state(averaging.state()) | dict(state))
+    assigned = averaging.state()
+    return {name: x for name, x in state.items() if name not in assigned}
 
 
 def _upgrade_state(state: Mapping[str, Tensor], members: Sequence[Member]) -> dict[str, Tensor]:

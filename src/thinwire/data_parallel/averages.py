@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.data_parallel.exchanges import Peers
-from thinwire.data_parallel.rank_state import pack_state, unpack_state
-from thinwire.data_parallel.trained import ParameterAverager
+from thinwire.data_parallel.rank_state import pack_state, select_prefix, unpack_state
+from thinwire.data_parallel.trained import ParameterAverager, has_residuals
 from thinwire.utils.internal import Internal, internal
 
 
@@ -112,6 +112,9 @@ class Replicating(ABC):
 class Averages(Replicating):
     """The base class of methods that use a single averager."""
 
+    #: What the names of the averager's entries begin with in ``collect_state``.
+    _averager_prefix = ""
+
     def __init__(self, averager: ParameterAverager) -> None:
         self.averager: Internal[ParameterAverager] = averager
 
@@ -160,14 +163,15 @@ class Averages(Replicating):
             be in one checkpoint of ``torch.distributed.checkpoint``. ``torch.save`` accepts it too.
         """
         state = self.collect_state()
-        is_own = self.averager.has_state or self.overlaps or not self.agrees
+        averager_state = select_prefix(self._averager_prefix, state)
+        is_own = has_residuals(averager_state) or self.overlaps or not self.agrees
         shards = self.averager.model.shards if is_own or self.common() else ""
         return pack_state(state, [self.peers] if is_own else [], shards)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore this rank's state. All ranks must load theirs, from the same checkpoint.
 
-        If the group had another size, a warning says so, and the residuals begin anew.
+        If the group had another size, a warning says so, and the residuals restart from zero.
 
         Args:
             state: The result of :meth:`state_dict` on the same rank.

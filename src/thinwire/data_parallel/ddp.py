@@ -28,7 +28,7 @@ from torch.utils.hooks import RemovableHandle
 
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
-from thinwire.data_parallel.model import Model, to_model
+from thinwire.data_parallel.model import Model, list_distinct
 from thinwire.data_parallel.reducer import DEFAULT, check_seed, flat, make_peers, put_into
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.data_parallel.trained import ParameterAverager
@@ -188,13 +188,13 @@ def _divide_as_ddp(tensors: Sequence[Tensor], bucket_nbytes: int) -> list[list[i
     Our buckets lie within these, so they usually wait for no later one.
     """
     buckets: list[list[int]] = [[]]
-    room = min(_FIRST_NBYTES, bucket_nbytes)
+    free_nbytes = min(_FIRST_NBYTES, bucket_nbytes)
     for number in reversed(range(len(tensors))):
-        if room <= 0:
+        if free_nbytes <= 0:
             buckets.append([])
-            room = bucket_nbytes
+            free_nbytes = bucket_nbytes
         buckets[-1].append(number)
-        room -= tensors[number].nbytes
+        free_nbytes -= tensors[number].nbytes
     return buckets
 
 
@@ -254,8 +254,8 @@ def compress_ddp(
         )
     # DDP reduces a tied parameter unless all its names are ignored.
     named = ddp.module.named_parameters(remove_duplicate=False)
-    reduced = to_model((name, p) for name, p in named if name not in ddp.parameters_to_ignore)
-    model = Model(reduced.parameters, ddp.module)
+    reduced = [(name, p) for name, p in named if name not in ddp.parameters_to_ignore]
+    model = Model(list_distinct(reduced), ddp.module)
     parameters = [(name, p) for name, p in model.parameters if p.requires_grad]
     gradient_exchange = exchange_of_gradients(spec)
     check_seed(seed)

@@ -117,8 +117,7 @@ class CompressedFSDP:
         """
         self._begin_reduction("shards", number)
         scatter = self._scatters[number]
-        shards = self._shards[number]
-        columns = shards.lay_out(shards.group.reduced).columns
+        columns = self._shards[number].reduced.columns
         with scatter.peers.shared():
             scatter.peers.begin_step()
             total = scatter.sum(parts, self.seed(0), pieces, columns)
@@ -130,7 +129,8 @@ class CompressedFSDP:
         """Reduce this rank's ``row`` of a group's gradients over the replicas, in place."""
         replicas = self._replica_means[number]
         shards = self._shards[number]
-        pieces = shards.lay_out_gradients(len(row)).rows[shards.rank]
+        shards.check_width(len(row))
+        pieces = shards.reduced.rows[shards.rank]
         gradients = {index: row[piece] for index, piece in pieces.items()}
         self._begin_reduction("replicas", number)
         with self.peers.shared(), replicas.peers.shared():
@@ -209,7 +209,7 @@ class CompressedFSDP:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore this rank's state. All ranks must load theirs, from the same checkpoint.
 
-        If the mesh had another shape, a warning says so, and the residuals begin anew.
+        If the mesh had another shape, a warning says so, and the residuals restart from zero.
 
         Args:
             state: The result of :meth:`state_dict` on the same rank.
@@ -227,7 +227,7 @@ class CompressedFSDP:
         replica_means = {}
         for number, replicas in self._replica_means.items():
             shards = self._shards[number]
-            sizes = {i: x.stop - x.start for i, x in shards.lay_out().rows[shards.rank].items()}
+            sizes = {i: x.stop - x.start for i, x in shards.whole.rows[shards.rank].items()}
             prefix = f"replicas.{number}."
             replica_means[number] = replicas.restored(select_prefix(prefix, unused), sizes)
             unused = {name: x for name, x in unused.items() if not name.startswith(prefix)}
@@ -243,7 +243,7 @@ class CompressedFSDP:
         """Remove the residuals of a group's reduce-scatter from ``state``, and check them."""
         shards = self._shards[number]
         residuals = {}
-        for index, where in shards.lay_out().columns.items():
+        for index, where in shards.whole.columns.items():
             name = f"worker.{number}.{index}"
             if self._kept is None or name not in state:
                 continue
@@ -290,8 +290,8 @@ class _ReduceScatter(_Allocates):
         if not has_factor and op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
             raise ValueError(f"FSDP2 asks for {op}, but compress_fsdp only sums and averages")
         parts = input_tensor.view(peers.size, -1)
-        pieces = self._shards.lay_out_gradients(parts.shape[1]).pieces
-        total = self._state.sum(self._number, parts, pieces)
+        self._shards.check_width(parts.shape[1])
+        total = self._state.sum(self._number, parts, self._shards.reduced.pieces)
         if total is None:
             output_tensor.fill_(torch.nan)
             return None
@@ -324,7 +324,7 @@ class _AllGather(_Allocates):
         with peers.shared():
             peers.begin_step()
             seed = self._state.seed(1)
-            layout = self._shards.lay_out()
+            layout = self._shards.whole
             # Tensor subclasses, such as those of float8, may gather other values than they hold.
             pieces = layout.pieces if layout.width == input_tensor.numel() else None
             gathered = gather(peers, self._number, self._coder, input_tensor, seed, pieces)

@@ -47,8 +47,8 @@ def upgrade_state(state: Mapping[str, Tensor], groups: Mapping[int, Shards]) -> 
                     upgraded[f"{prefix}{kind}.{index}"] = saved[f"{kind}.{place}"]
     if dropped:
         _LOG.warning(
-            "the residuals of FSDP2's module %d begin anew, since other parameters are trained "
-            "than when they were saved",
+            "the residuals of FSDP2's module %d restart from zero, since other parameters are "
+            "trained than when they were saved",
             dropped[0],
         )
     return upgraded

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from thinwire.data_parallel.averager import work_dtype
+from thinwire.data_parallel.averager import assign_state, work_dtype
 from thinwire.data_parallel.exchanges import Peers, Requantized
 from thinwire.data_parallel.exchanges.base import Averaging, Call, Member
 
@@ -23,7 +23,7 @@ class ReplicaMean:
         self._number = number
         self._exchange = exchange
         self._averaging = self._make_averaging({}, torch.empty(0))
-        self._idle: dict[str, Tensor] = {}  # the residuals of shards that have no gradient now
+        self._unassigned: dict[str, Tensor] = {}  # residuals of shards that have no gradient now
 
     def average(self, shards: Mapping[int, Tensor], like: Tensor, seed: int) -> list[Tensor] | None:
         """Return the means of 1-D ``shards``, or None on all replicas if a value is not finite.
@@ -49,7 +49,7 @@ class ReplicaMean:
 
     def collect_state(self) -> dict[str, Tensor]:
         """Return copies of the residuals."""
-        return {name: x.clone() for name, x in self._idle.items()} | self._averaging.state()
+        return {name: x.clone() for name, x in self._unassigned.items()} | self._averaging.state()
 
     def restored(self, state: Mapping[str, Tensor], sizes: Mapping[int, int]) -> ReplicaMean:
         """Return a copy with these residuals, for a group whose shards have these ``sizes``.
@@ -57,12 +57,12 @@ class ReplicaMean:
         Raises ValueError if they do not fit.
         """
         other = ReplicaMean(self.peers, self._number, self._exchange)
-        other._idle = dict(state)
+        other._unassigned = dict(state)
         sizes = {index: size for index, size in sizes.items() if f"worker.{index}" in state}
         other._update_averaging(sizes, next(iter(state.values()), torch.empty(0)))
-        if other._idle:
+        if other._unassigned:
             raise ValueError(
-                f"the state has 'replicas.{self._number}.{min(other._idle)}', which "
+                f"the state has 'replicas.{self._number}.{min(other._unassigned)}', which "
                 f"{self._exchange} does not use among {self.peers.size} replicas"
             )
         return other
@@ -74,11 +74,8 @@ class ReplicaMean:
         is_in_place = (previous.dtype, previous.device) == (work_dtype(like.dtype), like.device)
         if has_shards and is_in_place:
             return
-        residuals = self._idle | previous.state()
         self._averaging = self._make_averaging(sizes, like)
-        zeros = self._averaging.state()
-        self._averaging.load(zeros | residuals)
-        self._idle = {name: x for name, x in residuals.items() if name not in zeros}
+        self._unassigned = assign_state(self._unassigned | previous.state(), self._averaging)
 
     def _make_averaging(self, sizes: Mapping[int, int], like: Tensor) -> Averaging:
         members = [Member(str(index), index, (size,)) for index, size in sizes.items()]

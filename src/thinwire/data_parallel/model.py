@@ -69,7 +69,12 @@ def _replace_gathered(
 
 def to_model(params: Params) -> Model:
     """Return the parameters that ``params`` stands for; raises ValueError if there are none."""
-    module = find_module(params)
+    module = find_module(params)  # A generator forgets it once it is used up.
+    return Model(list_distinct(params), module)
+
+
+def list_distinct(params: Params) -> list[tuple[str, nn.Parameter]]:
+    """Return each parameter once, under its first name, or its number if it has none."""
     distinct: dict[int, tuple[str, nn.Parameter]] = {}
     items = params.named_parameters() if isinstance(params, nn.Module) else params
     for number, item in enumerate(items):
@@ -83,7 +88,7 @@ def to_model(params: Params) -> Model:
         distinct.setdefault(id(parameter), (name, parameter))
     if not distinct:  # such as a generator that an optimizer has used up
         raise ValueError("there is no parameter")
-    return Model(list(distinct.values()), module)
+    return list(distinct.values())
 
 
 def find_module(params: Any) -> nn.Module | None:

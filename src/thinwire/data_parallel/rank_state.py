@@ -76,12 +76,12 @@ def unpack_state(state: Mapping[str, Any], groups: Sequence[Peers], shards: str 
     if sizes != own_sizes:
         _LOG.warning(
             "the exchange's state was saved among %s ranks, and there are %s now, so its "
-            "residuals begin anew",
+            "residuals restart from zero",
             " and ".join(map(str, sizes)),
             " and ".join(map(str, own_sizes)),
         )
         return RankState(content, fits_ranks=False)
-    # Other ranks may have kept their places, and would not know that this one begins anew.
+    # Other ranks may have kept their places, and would not know that this one restarts.
     if ranks != [peers.rank for peers in groups]:
         raise ValueError(
             f"{name_rank()} had another place in its group when the state was saved: resume with "

@@ -34,7 +34,7 @@ class Layout(NamedTuple):
 class Shards:
     """A group of parameters that is sharded over ``ranks`` ranks, of which this one is ``rank``.
 
-    Each shard is held by ``replicas`` ranks.
+    Each shard is held by ``replicas`` ranks. ``whole`` is the layout of all parameters.
     """
 
     def __init__(self, group: ParameterGroup) -> None:
@@ -43,13 +43,15 @@ class Shards:
         self.rank: int = group.shard_group.rank() if group.shard_group else 0
         self.replicas: int = group.replica_group.size() if group.replica_group else 1
         self._sizes = [_sizes(x.shape, x.dim, self.ranks) for x in group.list_parameters()]
+        self.whole = self.lay_out(range(len(self._sizes)))
+        self._reduced = self.whole
 
-    def lay_out(self, indices: Sequence[int] | None = None) -> Layout:
-        """Return the layout of a buffer that has these parameters in this order, or all of them."""
+    def lay_out(self, indices: Sequence[int]) -> Layout:
+        """Return the layout of a buffer that has these parameters in this order."""
         columns = {}
         rows: list[dict[int, slice]] = [{} for _ in range(self.ranks)]
         offset = 0
-        for index in range(len(self._sizes)) if indices is None else indices:
+        for index in indices:
             sizes = self._sizes[index]
             for row, size in zip(rows, sizes, strict=True):
                 if size:
@@ -58,15 +60,20 @@ class Shards:
             offset += max(sizes)
         return Layout(columns, rows, offset)
 
-    def lay_out_gradients(self, width: int) -> Layout:
-        """Return the layout of the reduction that is under way, whose rows have this width."""
-        layout = self.lay_out(self.group.reduced)
-        if layout.width != width:
+    @property
+    def reduced(self) -> Layout:
+        """The layout of the reduction that is under way. It is usually that of the last one."""
+        if list(self._reduced.columns) != self.group.reduced:
+            self._reduced = self.lay_out(self.group.reduced)
+        return self._reduced
+
+    def check_width(self, width: int) -> None:
+        """Raise RuntimeError unless the rows of the reduction under way can have this width."""
+        if self.reduced.width != width:
             raise RuntimeError(
                 f"FSDP2 reduces {width} values for each rank, where compress_fsdp expects "
-                f"{layout.width}; it does not know the buffers of torch {torch.__version__}"
+                f"{self.reduced.width}; it does not know the buffers of torch {torch.__version__}"
             )
-        return layout
 
     def list_trained(self) -> list[int]:
         """Return the indices of the parameters that require a gradient."""

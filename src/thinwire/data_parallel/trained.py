@@ -124,6 +124,11 @@ class ParameterAverager(Averager):
         return positions
 
 
+def has_residuals(state: Mapping[str, Tensor]) -> bool:
+    """Return whether an averager's ``state`` has tensors of its exchange, which differ by rank."""
+    return bool(state.keys() - {"steps", "spec", POSITIONS})
+
+
 def _compare_shards(peers: Peers, model: Model) -> None:
     """Raise ValueError on all ranks unless they hold the same shards (collective)."""
     first, *others = peers.gather(model.shards)

@@ -28,7 +28,7 @@ from thinwire.data_parallel.model import find_module
 from thinwire.data_parallel.rank_state import add_prefix, read_count, select_prefix
 from thinwire.data_parallel.reducer import FEEDBACK, check_seed, flat, make_peers
 from thinwire.data_parallel.synchronize import begin_alike
-from thinwire.data_parallel.trained import POSITIONS, ParameterAverager
+from thinwire.data_parallel.trained import POSITIONS, ParameterAverager, has_residuals
 from thinwire.network import Transport
 from thinwire.optim.exchanging import number_parameters, pack_optimizer, unpack_optimizer
 from thinwire.optim.registry import register_optimizer
@@ -290,10 +290,11 @@ class QuantizedAdam(Optimizer):
             holds this rank's state under a key that names the rank. So the optimizer can be put
             into a checkpoint of ``torch.distributed.checkpoint``.
         """
+        compressed = self._compressed.state_dict()
         tensors = {"steps": torch.tensor(self._steps)}
         tensors |= add_prefix("exact.", self._exact.state_dict())
-        tensors |= add_prefix("compressed.", self._compressed.state_dict())
-        peers = self.peers if self._compressed.has_state else None
+        tensors |= add_prefix("compressed.", compressed)
+        peers = self.peers if has_residuals(compressed) else None
         return pack_optimizer(super().state_dict(), "exchange", tensors, peers)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:

@@ -13,7 +13,7 @@ from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.model import Model
 from thinwire.data_parallel.parameters import StepAgreement
 from thinwire.data_parallel.placements import find_mesh
-from thinwire.data_parallel.rank_state import is_packed, name_rank, pack_state, unpack_state
+from thinwire.data_parallel.rank_state import add_prefix, is_packed, pack_state, unpack_state
 
 _TORCH_STATE = ("state", "param_groups")
 
@@ -97,13 +97,12 @@ class OptimizerExchange(Replicating):
         return StepAgreement(self.peers, self._parameters)
 
     def collect_state(self) -> dict[str, Tensor]:
+        saved = self._optimizer.state_dict()
+        peers = getattr(self._optimizer, "peers", None)  # ``thinwire check`` has no replicas.
         state: dict[str, Tensor] = {}
-        for kind, tensors in self._optimizer.state_dict().items():
-            if kind in _TORCH_STATE:
-                continue
-            if is_packed(tensors):
-                tensors = tensors[name_rank()][0]["tensors"]
-            state |= {f"{kind}/{name}": x for name, x in tensors.items()}
+        for kind in saved:
+            if kind not in _TORCH_STATE:
+                state |= add_prefix(f"{kind}/", unpack_optimizer(saved, kind, peers).tensors)
         return state
 
     def restore_state(self, state: Mapping[str, Tensor]) -> None:

@@ -24,8 +24,9 @@ from thinwire.data_parallel.averager import make_seed
 from thinwire.data_parallel.exchanges import Exchange, Peers
 from thinwire.data_parallel.exchanges.power_iteration import total
 from thinwire.data_parallel.model import find_module
-from thinwire.data_parallel.rank_state import read_count
+from thinwire.data_parallel.rank_state import add_prefix, read_count, select_prefix
 from thinwire.data_parallel.reducer import DEFAULT, check_seed
+from thinwire.data_parallel.trained import has_residuals
 from thinwire.network import Transport
 from thinwire.optim.exchanging import pack_optimizer, unpack_optimizer
 from thinwire.optim.means import Gradients, Means
@@ -241,16 +242,16 @@ class HALP(Optimizer):
         state = super().state_dict()
         # tensors are replaced, never changed, so that this is a snapshot
         state["state"] = {number: dict(kept) for number, kept in state["state"].items()}
-        progress = {"steps": torch.tensor(self.steps), **exchanges}
-        has_residuals = self._means is not None and self._means.has_state
-        return pack_optimizer(state, "progress", progress, self.peers if has_residuals else None)
+        progress = {"steps": torch.tensor(self.steps)} | add_prefix("coded.", exchanges)
+        peers = self.peers if has_residuals(exchanges) else None
+        return pack_optimizer(state, "progress", progress, peers)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue from this rank's ``state_dict``; raises ValueError if it does not fit."""
         state, progress, fits_ranks = unpack_optimizer(state_dict, "progress", self.peers)
         steps = read_count(progress, "steps")
         if self._means is not None:
-            self._means.load_state_dict(progress, fits_ranks)
+            self._means.load_state_dict(select_prefix("coded.", progress), fits_ranks)
         super().load_state_dict(state)
         self.steps = steps
 

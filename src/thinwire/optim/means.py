@@ -10,7 +10,6 @@ from torch import Tensor, nn
 
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
 from thinwire.data_parallel.exchanges.requantized import EXACT
-from thinwire.data_parallel.rank_state import add_prefix, select_prefix
 from thinwire.data_parallel.reducer import flat, make_peers
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.data_parallel.trained import ParameterAverager
@@ -20,7 +19,6 @@ from thinwire.utils.errors import NonFiniteError
 
 #: A tensor for each parameter; None where it has none.
 Gradients = list[Tensor | None]
-_CODED = "coded."
 
 
 class Means:
@@ -66,18 +64,13 @@ class Means:
                 means[averager.positions[number]] = mean.view(averager.parameters[number].shape)
         return means
 
-    @property
-    def has_state(self) -> bool:
-        """Whether the exchange keeps tensors between steps, such as residuals."""
-        return self._coded.has_state
-
     def state_dict(self) -> dict[str, Tensor]:
         """Return the state of this rank's exchange."""
-        return add_prefix(_CODED, self._coded.state_dict())
+        return self._coded.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Tensor], fits_ranks: bool) -> None:
         """Continue from ``state_dict``; raises ValueError if it does not fit."""
-        self._coded.load_state_dict(select_prefix(_CODED, state), fits_ranks)
+        self._coded.load_state_dict(state, fits_ranks)
 
     def report(self) -> dict[str, Any]:
         """Return this rank's traffic, exact and compressed together."""
