@@ -21,8 +21,8 @@ def list_gradients(model):
     return [p.grad.to_local() for p in model.parameters() if p.grad is not None]
 
 
-def reduce_experts(rank, world, spec):
-    """Return the gradients of a block whose experts have two shards, and the rest four."""
+def shard_experts():
+    """Return a block whose second layer, the experts, has two shards, and its first four."""
     dense = FSDPMeshInfo(_make_mesh(shards=4), shard_mesh_dim=0)
     sparse = FSDPMeshInfo(_make_mesh(shards=2, experts=2)["shards"], shard_mesh_dim=0)
     torch.manual_seed(0)
@@ -33,6 +33,11 @@ def reduce_experts(rank, world, spec):
         return ShardPlacementResult(Shard(0), sparse if parameter in experts else dense)
 
     fully_shard(block, mesh=dense.mesh, shard_placement_fn=place)
+    return block
+
+
+def reduce_experts(rank, world, spec):
+    block = shard_experts()
     state = spec and tw.compress_fsdp(block, spec, params="raw")
     block(draw(8, 70, seed=rank)).square().mean().backward()
     return list_gradients(block), state and state.report()["sent_bytes"]
@@ -47,6 +52,26 @@ def test_experts_on_another_mesh_are_compressed(pool):
         torch.testing.assert_close(close, expected, rtol=0, atol=0.02 * expected[0].abs().max())
         assert not any(map(torch.equal, close, exact))
         assert nbytes < 0.7 * exact_bytes  # Half of the exact bytes are the all-gather's.
+
+
+def fail_in_some_experts(rank, world):
+    block = shard_experts()
+    state = tw.compress_fsdp(block)
+    skipped = []
+    for fails in (True, False):
+        block.zero_grad()
+        for is_first in (True, False):
+            output = block(draw(8, 70, seed=rank))
+            loss = output.square().mean()
+            if fails and is_first and rank == 3:  # The root stays gathered until its backward pass.
+                loss = loss + torch.inf * block[1].bias.sum()
+            loss.backward()
+        skipped.append(state.skipped)
+    return skipped
+
+
+def test_all_ranks_skip_a_step_in_which_only_the_experts_of_some_have_failed(pool):
+    assert pool.run(fail_in_some_experts, world_size=4) == [[True, False]] * 4
 
 
 def reduce_two_dtypes(rank, world, is_compressed):

@@ -68,6 +68,7 @@ class CompressedFSDP:
         self._calls = 0
         self._done: set[tuple[str, int]] = set()
         self._failed: set[int] = set()
+        self._has_failed_in_part = False  # whether some ranks don't know that this pass has failed
 
     @property
     def skipped(self) -> bool:
@@ -116,14 +117,23 @@ class CompressedFSDP:
                 None to compress whole rows.
         """
         self._begin_reduction("shards", number)
+        if self._has_failed_in_part:  # The other ranks of this group will then skip the step too.
+            parts = torch.full_like(parts, torch.nan)
         scatter = self._scatters[number]
         columns = self._shards[number].reduced.columns
         with scatter.peers.shared():
             scatter.peers.begin_step()
             total = scatter.sum(parts, self.seed(0), pieces, columns)
         if total is None:
-            self._failed.add(number)
+            self._note_failure(number)
         return total
+
+    def _note_failure(self, number: int) -> None:
+        """Note that a group is not finite. Only its own ranks know, which may be few for experts."""
+        self._failed.add(number)
+        most_ranks = max(shards.ranks for shards in self._shards.values())
+        if self._shards[number].ranks < most_ranks:
+            self._has_failed_in_part = True
 
     def _all_reduce(self, number: int, row: Tensor, op: Any) -> None:
         """Reduce this rank's ``row`` of a group's gradients over the replicas, in place."""
@@ -138,7 +148,7 @@ class CompressedFSDP:
             # A sum may have overflowed in one shard only, and all must skip the same steps.
             has_failed = self._is_true_of_any_shard(number, means is None)
         if means is None or has_failed:
-            self._failed.add(number)
+            self._note_failure(number)
             row.fill_(torch.nan)
             return
         for gradient, mean in zip(gradients.values(), means, strict=True):
@@ -181,6 +191,7 @@ class CompressedFSDP:
             else:
                 feedback.commit()
         self._done = set()
+        self._has_failed_in_part = False
 
     def _list_reductions(self) -> list[Scatter | ReplicaMean]:
         return [*self._scatters.values(), *self._replica_means.values()]
