@@ -129,7 +129,7 @@ class CompressedFSDP:
         return total
 
     def _note_failure(self, number: int) -> None:
-        """Note that a group is not finite. Only its own ranks know, which may be few for experts."""
+        """Note that a group is not finite. Only its own ranks know, and experts have fewer."""
         self._failed.add(number)
         most_ranks = max(shards.ranks for shards in self._shards.values())
         if self._shards[number].ranks < most_ranks:
