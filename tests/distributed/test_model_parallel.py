@@ -6,6 +6,7 @@ import os
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate
@@ -107,6 +108,20 @@ def test_bounded_tables_resume_to_the_bit_on_any_number_of_ranks(pool):
     whole = learned(pool, 1, range(6), **options)
     resumed = learned(pool, 2, range(3, 6), learned(pool, 4, range(3), **options), **options)
     torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+
+
+def save_and_load(rank, ranks, folder):
+    options = {"forward": "bound:0.2", "adapt_every": 2}
+    saved = learn(rank, ranks, range(3), **options)
+    dcp.save({"tables": saved}, checkpoint_id=folder)
+    tables = tw.ShardedEmbedding(TABLES, 4, seed=1, **options)
+    dcp.load({"tables": tables}, checkpoint_id=folder)
+    torch.testing.assert_close(tables.state_dict(), saved, rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_each_rank_loads_its_own_tables_from_a_distributed_checkpoint(pool, tmp_path):
+    pool.run(save_and_load, tmp_path, world_size=4)  # One rank has no table.
 
 
 def adapt(rank, ranks):

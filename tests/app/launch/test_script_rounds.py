@@ -239,7 +239,8 @@ def test_a_model_may_be_wrapped_again_but_a_second_one_is_refused(ranks):
         first.steps.attach_model(one_weight())
 
 
-def test_a_late_rank_takes_over_the_weights_and_the_learning_rate(worlds, capsys):
+def make_founder_and_late_rank(worlds):
+    """Return a rank that begins alone, and one that joins it at its second exchange."""
     config = by_name.build(AVERAGE | {"parallel.sync_every": 2, "parallel.elastic": True})
     names = worlds[0].names
     both = [Roster(SealedTransport(world.node, names), [0, 1], 2, False) for world in worlds]
@@ -247,6 +248,11 @@ def test_a_late_rank_takes_over_the_weights_and_the_learning_rate(worlds, capsys
     hub = SimpleNamespace(roster={2: both[0]}.get, join=lambda step: both[1])
     founder = Rank(config, World(worlds[0].node, names[:1]), hub, alone)
     late = Rank(config, World(worlds[1].node, names[1:]), hub)
+    return founder, late
+
+
+def test_a_late_rank_takes_over_the_weights_and_the_learning_rate(worlds, capsys):
+    founder, late = make_founder_and_late_rank(worlds)
     schedules = []
     for rank in (founder, late):
         rank.steps.attach_model(rank.model)
@@ -258,6 +264,23 @@ def test_a_late_rank_takes_over_the_weights_and_the_learning_rate(worlds, capsys
     assert founder.weight == late.weight == 8 + 4 + 2 + 1
     assert schedules[1].get_last_lr() == [1 / 8]
     assert "goes on from step 4" in capsys.readouterr().err
+
+
+def test_a_late_rank_takes_over_a_parameter_that_the_others_have_unfrozen(worlds):
+    founder, late = make_founder_and_late_rank(worlds)
+    for rank in (founder, late):
+        rank.model.bias = nn.Parameter(torch.zeros(1), requires_grad=False)
+        rank.optimizer.add_param_group({"params": [rank.model.bias]})
+        rank.steps.attach_model(rank.model)
+    founder.train(8)
+    founder.model.bias.requires_grad_()
+    founder.train(8, 8)
+    together(lambda: founder.train(8), lambda: late.train(100))
+    assert founder.model.bias.item() == late.model.bias.item() == -3
+    late.model.bias.requires_grad_()
+    # The step in which the late rank joined was the first of its round.
+    together(lambda: founder.train(8, 8), lambda: late.train(8))
+    assert founder.model.bias.item() == late.model.bias.item() == -3 - (2 + 1) / 2
 
 
 def backward_under_ddp(rank, world_size, steps):
