@@ -147,6 +147,15 @@ def test_what_an_option_loses_is_measured_of_its_own_message() -> None:
         assert option.error(x) == pytest.approx(float(smallest[:-kept].norm()), rel=1e-5)
 
 
+def test_what_a_rank_loses_is_measured_without_the_users_random_numbers():
+    x = gradients(0, 0)[1] * 0.7 ** torch.arange(64)[:, None]
+    before = torch.get_rng_state()
+    error = exchange("powersgd:4").error(x)
+    assert torch.equal(torch.get_rng_state(), before)
+    least = float(torch.linalg.svdvals(x)[4:].norm())
+    assert least <= error < 1.1 * least  # torch.svd_lowrank is 5 % above it on average.
+
+
 def test_a_rank_beyond_a_matrix_is_no_saving() -> None:
     options = exchange("powersgd:8").variants()
     x = torch.randn(24, 20, generator=torch.Generator().manual_seed(0))

@@ -120,6 +120,7 @@ class Run:
 
     def train(self, first, end):
         """Take these steps, and return the weights after each."""
+        random_state = torch.get_rng_state()
         weights = []
         for step in range(first, end):
             freeze(self.parameters, self.case.frozen[step])
@@ -130,6 +131,7 @@ class Run:
             self._update(step)
             self.optimizer.zero_grad()
             weights.append(copy_weights(self.parameters))
+        assert torch.equal(torch.get_rng_state(), random_state), "the user's generator has moved"
         return weights
 
     def _defer(self, is_early):

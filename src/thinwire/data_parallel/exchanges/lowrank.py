@@ -32,6 +32,8 @@ from thinwire.utils.spec import register
 _WORTH = 0.5
 _MOST_RANK = 1024
 _MOST_ITERATIONS = 100
+#: The power iterations that estimate what a rank loses; torch.svd_lowrank takes as many.
+_ERROR_ITERATIONS = 3
 
 
 def _default_momentum(exchange: PowerSGD) -> str:
@@ -92,8 +94,12 @@ class PowerSGD(Exchange):
         if not _is_worth(shape, self.iters * self.rank):
             return 0.0
         matrix = x.reshape(shape)
-        _, kept, _ = torch.svd_lowrank(matrix, self.rank)
-        return float((matrix.square().sum() - kept.square().sum()).clamp(min=0).sqrt())
+        # torch.svd_lowrank would do the same, but draw from the user's random number generator.
+        q = random_factor((shape[1], self.rank), 0, 0).to(matrix)
+        for _ in range(_ERROR_ITERATIONS):
+            p = torch.linalg.qr(matrix @ torch.linalg.qr(q).Q).Q
+            q = matrix.t() @ p
+        return float((matrix.square().sum() - q.square().sum()).clamp(min=0).sqrt())
 
 
 class LowRankAveraging(Averaging):
