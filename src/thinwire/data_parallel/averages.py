@@ -113,7 +113,7 @@ class Averages(Replicating):
     """The base class of methods that use a single averager."""
 
     #: What the names of the averager's entries begin with in ``collect_state``.
-    _averager_prefix = ""
+    averager_prefix: Internal[str] = ""
 
     def __init__(self, averager: ParameterAverager) -> None:
         self.averager: Internal[ParameterAverager] = averager
@@ -163,7 +163,7 @@ class Averages(Replicating):
             be in one checkpoint of ``torch.distributed.checkpoint``. ``torch.save`` accepts it too.
         """
         state = self.collect_state()
-        averager_state = select_prefix(self._averager_prefix, state)
+        averager_state = select_prefix(self.averager_prefix, state)
         is_own = has_residuals(averager_state) or self.overlaps or not self.agrees
         shards = self.averager.model.shards if is_own or self.common() else ""
         return pack_state(state, [self.peers] if is_own else [], shards)

@@ -117,7 +117,7 @@ class LocalSteps(Averages):
     """
 
     is_periodic = True
-    _averager_prefix = "exchange."
+    averager_prefix: Internal[str] = "exchange."
 
     def __init__(
         self,
@@ -459,7 +459,7 @@ class LocalSteps(Averages):
     def collect_state(self) -> dict[str, Tensor]:
         self.wait()
         state = self.outer.collect_state()
-        state |= add_prefix(self._averager_prefix, self.averager.state_dict())
+        state |= add_prefix(self.averager_prefix, self.averager.state_dict())
         for name, x in self._last_buffers.items():
             state[f"buffer.{name}"] = x.clone(memory_format=torch.contiguous_format)
         if self._weighted:
@@ -472,7 +472,7 @@ class LocalSteps(Averages):
     def restore_state(self, state: Mapping[str, Tensor], fits_ranks: bool = True) -> None:
         steps = read_count(state, "steps")
         self.wait()
-        averager = self.averager.prepared(select_prefix(self._averager_prefix, state), fits_ranks)
+        averager = self.averager.prepared(select_prefix(self.averager_prefix, state), fits_ranks)
         others = ("steps", "samples", "skipped", "started", "exchange", "buffer")
         outer_state = {key: x for key, x in state.items() if key.partition(".")[0] not in others}
         self.outer.restore_state(outer_state, averager)
