@@ -207,7 +207,7 @@ COMMANDS = {
         starts_ranks=True,
     ),
     "generate": Command(
-        "continue a text with the model of a run",
+        "answer one prompt with the model of a run",
         "thinwire.app.cli.generate:run",
         starts_ranks=True,
     ),

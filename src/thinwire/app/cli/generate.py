@@ -1,4 +1,4 @@
-"""``thinwire generate``: continue a text with the model of a run."""
+"""``thinwire generate``: answer a prompt with the model of a run."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ if TYPE_CHECKING:
     from thinwire.app.launch.agent.opening import LastMeeting
 
 _EXAMPLES = """examples:
-  thinwire generate runs/one "The import statement"
-  thinwire generate runs/one "What is 2 plus 2?" --chat --link.rate 10mbit --link.latency 50ms
+  thinwire generate runs/one "What is 2 plus 2?"
+  thinwire generate runs/one "The import statement" --no-chat
+  thinwire generate runs/one "Hello" --link.rate 10mbit --link.latency 50ms
   thinwire generate runs/one "What is the total?" --image receipt.jpg
   thinwire generate runs/one "…" --nodes 2      shows the line for the other machine
 """
 _DESCRIPTION = (
-    "Continue a text with the model of a run, whose stages run on several processes. Reports "
-    "the time per token, and how much of it is spent on the links."
+    "Answer a prompt with the model of a run, which is asked as it was trained. Reports the time "
+    "per token, and how much of it is spent on the links."
 )
 _DEFAULTS = GenerateRequest("")
 
@@ -46,8 +47,9 @@ def run(arguments: Sequence[str]) -> int:
 
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     parser = build_parser("generate", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
-    parser.add_argument("prompt", metavar="PROMPT", help="the text to continue")
-    parser.add_argument("--chat", action="store_true", help="send the prompt as a chat message")
+    parser.add_argument("prompt", metavar="PROMPT", help="the message, or the text to continue")
+    text = "use the chat template, or continue plain text (default: as in training)"
+    parser.add_argument("--chat", action=argparse.BooleanOptionalAction, help=text)
     return vars(parser.read(arguments))
 
 
@@ -93,6 +95,8 @@ def _build_request(
     if fields.get("codec") == OFF:
         fields["codec"] = "raw"
     if fields.keys() & {"system", "images"}:
+        if fields.get("chat") is False:
+            raise ConfigError("--system and --image need the chat template; leave --no-chat out")
         fields["chat"] = True
     request = dataclasses.replace(defaults, **fields)
     _validate_request(request)

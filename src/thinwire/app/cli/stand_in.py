@@ -55,8 +55,8 @@ def open_as_run(source: str, options: Mapping[str, Any], scores: bool = False) -
         folder.mkdir()
         values["data.path"] = str(folder)  # A run has to name data, but these are never read.
         _write_settings(folder, values)
-        # As after training on chats, a prompt is tokenized as transformers does it.
-        RunInfo.create(folder, STAND_IN, system=values.get("data.system") or "", chats=True)
+        form = chat_setup.read_prompt_form(source)
+        RunInfo.create(folder, STAND_IN, system=values.get("data.system") or "", **form)
         yield folder
 
 

@@ -79,7 +79,8 @@ class GenerateRequest:
         tokens: The most new tokens.
         codec: The codec on the links, or None for the default.
         top_p: None is the model's own.
-        chat: Whether the prompt is a user's message.
+        chat: Whether the prompt is a user's message, or a text to continue. None asks the model as
+            it was trained.
         system: The system prompt; "" is none. For a message, None is that of the training data.
         base: Whether the base model answers, without the adapters.
         converses: Whether the messages come from stdin, one after the other, instead of ``prompt``.
@@ -93,7 +94,7 @@ class GenerateRequest:
     temperature: float = 0.0
     top_p: float | None = None
     seed: int = 0
-    chat: bool = False
+    chat: bool | None = None
     system: str | None = None
     base: bool = False
     converses: bool = False

@@ -398,6 +398,9 @@ def _announce_export(
         say(screen, f"{reason}; for the validated model, run: {command}")
     elif form in gguf.FORMS:
         _print_gguf_commands(screen, form, folder, out, usage.setup.max_pixels is not None)
+        if usage.setup.ignores_template:
+            advice = model_usage.RAW_PROMPT_ADVICE
+            say(screen, f"training has not used the chat template, so {advice}")
         if pretrained.needs_projector(config):
             say(console(True), f"note: {projector.describe_projector(out)}")
             say(screen, f"for images, run: {model_usage.format_image_command(form, out, out)}")

@@ -20,7 +20,6 @@ from thinwire.app.export.gguf import projector
 from thinwire.app.export.gguf.server_defaults import can_pin_system_prompt
 from thinwire.app.export.pretrained import needs_projector
 from thinwire.app.runs.chat_setup import ChatSetup
-from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.app.tasks.pretrained.meta_model import choose_auto_class, load_hf_config
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
@@ -34,6 +33,10 @@ PIPELINE_TAGS = {
     "token-classifier": "token-classification",
     "image-classifier": "image-classification",
 }
+#: The chats of these programs use any template that a GGUF file has.
+RAW_PROMPT_ADVICE = (
+    "send prompts to llama-server's /completion, or to Ollama's /api/generate with the option raw"
+)
 #: The same steps as in ``decode_image``, for a user who has only transformers.
 _OPEN_IMAGE = """\
 image = ImageOps.exif_transpose(Image.open("image.png"))
@@ -87,6 +90,8 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
         if form == gguf.MERGED:
             commands.append(f"ollama create tuned -f {gguf.MODELFILE}")
         paragraphs.append(_fence("\n".join(commands), "sh"))
+        if setup.ignores_template:
+            paragraphs.append(f"Training has not used the chat template, so {RAW_PROMPT_ADVICE}.")
         if needs_projector(config):
             paragraphs.append(f"That is for text only: {projector.describe_projector(export)}")
             paragraphs.append(_fence(format_image_command(form, export, Path()), "sh"))
@@ -99,7 +104,7 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
         paragraphs.append(_fence(code, "python"))
         if setup.max_pixels:
             paragraphs.append("Most processors need torchvision: `pip install pillow torchvision`.")
-    if setup.system:
+    if setup.system and setup.chats is not False:
         paragraphs.append("The model was trained with this system prompt, so begin chats with it:")
         paragraphs.append(_fence(setup.system, "text"))
     return Usage("\n\n".join(["## Usage", *paragraphs]) if paragraphs else "", setup, adds_system)
@@ -185,8 +190,13 @@ def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup, place
 def _write_text_inputs(config: Config, folder: Path, setup: ChatSetup) -> list[str]:
     """Return the lines that define ``tokenizer``, and ``inputs`` for a text or a chat."""
     lines = ["tokenizer = transformers.AutoTokenizer.from_pretrained(folder)", ""]
-    if not (setup.template and (StoredRun(folder).has_learned_answers(config) or setup.system)):
-        return [*lines, 'inputs = tokenizer("Hello!", return_tensors="pt")']
+    if not (setup.template and setup.chats):
+        prompt = _write_plain_prompt(config, folder, setup)
+        return [*lines, f'inputs = tokenizer({prompt}, return_tensors="pt")']
+    date = []
+    if setup.date:  # The template would write the present day.
+        lines = ["import datetime", "", *lines]
+        date = [f'    strftime_now=datetime.date.fromisoformat("{setup.date}").strftime,']
     lines.append("messages = [")
     if setup.system:
         lines.append(f'    {{"role": "system", "content": {setup.system!r}}},')
@@ -195,9 +205,27 @@ def _write_text_inputs(config: Config, folder: Path, setup: ChatSetup) -> list[s
         '    {"role": "user", "content": "Hello!"},',
         "]",
         "inputs = tokenizer.apply_chat_template(",
-        '    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt"',
+        '    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt",',
+        *date,
         ")",
     ]
+
+
+def _write_plain_prompt(config: Config, folder: Path, setup: ChatSetup) -> str:
+    """Return the expression for a prompt without the template, as training has written those."""
+    terms = []
+    if KINDS[config.model.kind] == CAUSAL:
+        tokenizer = Tokenizer.of_run(config, folder)
+        # Training begins a plain text with BOS also if only the template writes that token.
+        if tokenizer.bos_id is not None and not tokenizer.adds_bos:
+            terms.append("tokenizer.bos_token")
+    opening, question, end = setup.frame_question("Hello!").rpartition("Hello!")
+    if opening:
+        terms.append(repr(opening))
+    terms.append(f'"{question}"')
+    if end:
+        terms.append(repr(end))
+    return " + ".join(terms)
 
 
 def _write_image_inputs(setup: ChatSetup) -> list[str]:

@@ -15,7 +15,14 @@ from rich.console import Console
 
 import thinwire as tw
 from thinwire import ranks
-from thinwire.app.config.config import Config, ConfigError, LoraConfig, ResolvedConfig
+from thinwire.app.config.config import (
+    CAUSAL,
+    KINDS,
+    Config,
+    ConfigError,
+    LoraConfig,
+    ResolvedConfig,
+)
 from thinwire.app.config.requests import GenerateRequest
 from thinwire.app.data import image_chats
 from thinwire.app.data.record import Record
@@ -28,16 +35,16 @@ from thinwire.app.runs.checkpoint import weights
 from thinwire.app.runs.checkpoint.latest import find_checkpoint
 from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.runs.stored_settings import has_learned_images
 from thinwire.app.tasks.base import GenerationSetup
 from thinwire.app.tasks.image_set import ImageSet
-from thinwire.app.tasks.pretrained.generation import get_asker
+from thinwire.app.tasks.pretrained.generation import PretrainedGeneration, get_asker
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.tasks.replies import ReplyReader
 from thinwire.app.train import out_of_memory
 from thinwire.app.train.answering import report_missing_cache
 from thinwire.app.train.build import build_transports
 from thinwire.app.train.checkpoint.loading import fetch_entries, first_replica_shards
-from thinwire.app.train.checkpoint.run_data import has_learned_images
 from thinwire.app.train.first_weights import fetch_adapter
 from thinwire.app.train.images import encode_images
 from thinwire.app.train.place import RankPlace
@@ -68,6 +75,7 @@ def run_generation(
     """
     generation = prepare_generation(config, run_folder.folder, request)
     screen = console(to_stderr=True, quiet=run_folder.local_rank != 0)
+    request = _ask_as_trained(config, place, generation, request)
     pulse = contextlib.nullcontext() if screen.quiet else status_line.pulsing(screen)
     with pulse, waiting(screen, "loading the model …"):
         shown = _load_images(config, place, generation, request) if request.images else None
@@ -115,6 +123,23 @@ def run_generation(
     generator.close()
     transport.close()
     return document
+
+
+def _ask_as_trained(
+    config: Config, place: RankPlace, generation: GenerationSetup, request: GenerateRequest
+) -> GenerateRequest:
+    """Return a request with its prompt in the form of training, unless the user has chosen one."""
+    # Only the first stage encodes the prompt.
+    if request.chat is not None or place.rank or KINDS[config.model.kind] != CAUSAL:
+        return request
+    assert isinstance(generation, PretrainedGeneration)
+    setup = generation.setup
+    if setup.template and setup.chats:
+        return dataclasses.replace(request, chat=True)
+    if setup.template and setup.chats is None:
+        note = "the prompt is continued as plain text; --chat puts it into the chat template"
+        generation.notes = [*generation.notes, note]
+    return dataclasses.replace(request, chat=False, prompt=setup.frame_question(request.prompt))
 
 
 def _make_constraint(generation: GenerationSetup, grammar: str) -> Constraint:
@@ -281,7 +306,7 @@ def _encode_message(generation: GenerationSetup, request: GenerateRequest) -> li
 def _answer_message(
     prompt: list[int], request: GenerateRequest, answer: conversation.Answer, quiet: bool
 ) -> dict[str, Any]:
-    """Answer the prompt of ``thinwire generate --chat``, as ``chat`` answers a first message."""
+    """Answer the prompt of ``thinwire generate``, as ``chat`` answers a first message."""
     printer = ReplyPrinter()
 
     def print_pieces(thought: str, text: str) -> bool:

@@ -39,6 +39,7 @@ from thinwire.app.runs.result import find_shards
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.base import IGNORED
 from thinwire.app.tasks.batches import Batch
+from thinwire.app.tasks.pretrained.chats.chat_setup import record_prompt_form
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train import out_of_memory
 from thinwire.app.train.build import Run, build_run
@@ -216,6 +217,7 @@ def _save_run(
     stored = run_folder.open_new_run_folder(run.config, folder, 0, 0)
     stored.record_settings(run.config, manifest["step"], run.config.plan)
     run.task.save_base_files(run.config, run.data, folder)
+    record_prompt_form(run.config, run.data, folder)
     with Journal(run, stored, screen) as journal:
         journal.load_state_dict(manifest["journal"] | {"best": {}}, ())
         Checkpoints(run, stored, journal, 0).save(manifest["step"], references=False)

@@ -19,6 +19,7 @@ from thinwire.app.config.spelling import KEPT
 from thinwire.app.runs import run_exports
 from thinwire.app.runs.migration import exports
 from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.disk import write_json
 
 CHAT_FILE = "thinwire_chat.json"
@@ -26,6 +27,8 @@ _LIMIT_FILE = "pixel_limit.json"  # among the files that a run keeps of its base
 _GENERATION_FILE = "generation_config.json"
 #: The entries of ``CHAT_FILE`` which are settings of ``data`` too, with their types.
 _SETTINGS = {"system": str, "date": str, "max_pixels": int, "raise_pixels": bool}
+#: Those which are entries of ``run.json`` too, and say how a prompt is written.
+_PROMPT_FORM = {"chats": bool, "prompt_end": str}
 _SAMPLING = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")
 #: transformers samples with these, where a model names no others.
 _USUAL_SAMPLING = {"temperature": 1.0, "top_k": 50, "top_p": 1.0, "min_p": 0.0}
@@ -47,6 +50,10 @@ class ChatSetup:
         raise_pixels: Whether that limit has also raised the processor's own.
         joins_texts: Whether its run was told to join prompts and completions without the template.
             ``eval`` then joins them too, but further training does not.
+        chats: Whether a prompt goes into the template, as in training. It is None if that is not
+            known, as for a model that thinwire has not trained.
+        prompt_end: The text that training has put after a question, if there is no template. The
+            system prompt and an empty line then stand before the question.
         sampling: The result of ``read_sampling``.
     """
 
@@ -59,12 +66,28 @@ class ChatSetup:
     max_pixels: int | None = None
     raise_pixels: bool | None = None
     joins_texts: bool = False
+    chats: bool | None = None
+    prompt_end: str | None = None
     sampling: Mapping[str, float] = dataclasses.field(default_factory=dict)
+
+    @property
+    def ignores_template(self) -> bool:
+        """Whether the model has a chat template, but was trained without it."""
+        return bool(self.template) and self.chats is False
 
     def write(self, export: Path) -> None:
         """Write into the folder ``export`` the entries for which transformers has no file."""
-        entries = {name: getattr(self, name) for name in (*_SETTINGS, "thinks", "joins_texts")}
+        names = (*_SETTINGS, "thinks", "joins_texts", *_PROMPT_FORM)
+        entries = {name: getattr(self, name) for name in names}
         write_json(export / CHAT_FILE, {name: x for name, x in entries.items() if x is not None})
+
+    def frame_question(self, question: str) -> str:
+        """Return the text that training has put before an answer, where it has used no template."""
+        if self.prompt_end is None:
+            return question
+        opening = f"{self.system}\n\n" if self.system else ""
+        end = "" if question[-1:].isspace() else self.prompt_end
+        return opening + question + end
 
 
 class PixelLimit(NamedTuple):
@@ -121,6 +144,19 @@ def complete_settings(given: Mapping[str, Any]) -> dict[str, Any]:
 def joins_texts(source: str) -> bool:
     """Return whether an export has learned prompts and completions without its template."""
     return _read_record(source).get("joins_texts") is True
+
+
+def read_prompt_form(source: str) -> dict[str, Any]:
+    """Return the entries ``chats`` and ``prompt_end`` of an export, as far as it has them."""
+    record = _read_record(source)
+    form = {name: x for name, x in record.items() if type(x) is _PROMPT_FORM.get(name)}
+    if "chats" not in form:  # An earlier release has exported it, or another program.
+        run = run_exports.find_owner(Path(source))
+        if run is not None:
+            form["chats"] = StoredRun(run).is_asked_in_template
+        elif exports.has_card_with_template(source):
+            form["chats"] = True
+    return form
 
 
 def _derive_settings(source: str, given: Mapping[str, Any]) -> dict[str, Any]:

@@ -118,7 +118,10 @@ class RunInfo(_RunState):
         bandwidth: The bandwidth of the slowest link in bit/s, if the run has measured its links.
         interruptions: The ``time`` and ``cause`` of each interruption, and the ``step`` from which
             the run resumed.
-        chats: Whether the run has trained on chats.
+        chats: Whether the run has trained in the chat template. A run on plain texts takes this
+            and ``prompt_end`` from the export that it continues.
+        prompt_end: The text that training has put after a question, if the model has no chat
+            template. The system prompt and an empty line then stand before the question.
         system: The system prompt that most training chats share.
         answers: The answers to the example prompts before training.
         val_loss_before, base_divergence: The same as in ``summary.json``.
@@ -148,7 +151,8 @@ class RunInfo(_RunState):
     diverged: Sequence[str] = ()
     machines: Mapping[str, Any] = field(default_factory=dict)
     bandwidth: float | None = None
-    chats: bool = False
+    chats: bool | None = None
+    prompt_end: str | None = None
     answers: Mapping[str, Any] = field(default_factory=dict)
     val_loss_before: float | None = None
     base_divergence: Mapping[str, Any] = field(default_factory=dict)
@@ -163,6 +167,10 @@ class RunInfo(_RunState):
     def result_step(self) -> int:
         """The step of the run's best model if it keeps one, or else of its last checkpoint."""
         return self.best or self.committed
+
+    def may_be_given(self, name: str) -> bool:
+        """Return whether the user has given a setting, or the run has not recorded that."""
+        return self.given is None or name in self.given
 
     @classmethod
     def read(cls, folder: Path, is_strict: bool = True) -> RunInfo:

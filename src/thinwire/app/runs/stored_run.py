@@ -15,6 +15,7 @@ from thinwire.app.config import by_name, plugins, spelling
 from thinwire.app.config.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.app.config.spelling import KEPT
 from thinwire.app.runs import migration
+from thinwire.app.runs.migration.prompts import derive_chats
 from thinwire.app.runs.migration.summaries import complete_summary
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.utils.console.words import printable, shell_line
@@ -243,9 +244,19 @@ class StoredRun:
         # Each pipeline has all blocks. In elastic training, some may have been absent.
         return sum(blocks) * config.ranks // max(1, len(blocks))
 
-    def has_learned_answers(self, config: Config) -> bool:
-        """Return whether the run was trained on the answers in chats."""
-        return config.data.loss == "assistant" or self.info.chats
+    @property
+    def is_asked_in_template(self) -> bool | None:
+        """Whether a prompt goes into the chat template, as in training; None if that is unknown.
+
+        ``generate``, the model card and the suggested commands all follow this.
+        """
+        info = self.info
+        if info.chats is not None:
+            return info.chats
+        chats = derive_chats(self.folder, info.records, info.may_be_given("data.loss"))
+        if chats is None and info.system:  # Only chats have a system prompt.
+            return True
+        return chats
 
     def read_classes(self) -> tuple[str, ...]:
         """Return the classes of the run's pretrained classifier, if its folder has them."""

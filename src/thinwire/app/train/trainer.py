@@ -21,6 +21,7 @@ from thinwire.app.config.config import ResolvedConfig
 from thinwire.app.planning.resolve.traffic import keeps_shards_in_sync
 from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.tasks.base import Data
+from thinwire.app.tasks.pretrained.chats.chat_setup import record_prompt_form
 from thinwire.app.train import elastic
 from thinwire.app.train.auto.automatic import (
     Replan,
@@ -90,6 +91,7 @@ class Trainer:
         # Keep what later commands need of the model's files and of the data.
         if run_folder.local_rank == 0:
             run.task.save_base_files(run.config, run.data, run_folder.folder)
+            record_prompt_form(run.config, run.data, run_folder.folder)
         if place.rank == 0:
             record_data(run.config, run.data, run_folder.folder)
 

@@ -10,6 +10,7 @@ Shards are never rewritten, since they are hashed and lie on several machines.
   checkpoints. ``effects`` tells the user what a run does otherwise from now on.
 * ``data_files`` and ``secrets`` stand in for records that early runs lack, or must not have.
 * ``exports`` and ``summaries`` complete what has left a run, and what it has reported.
+* ``prompts`` finds out whether a run was trained in the chat template.
 
 Nothing here imports torch. ``docs/developers/source.md`` says how to add a step.
 """

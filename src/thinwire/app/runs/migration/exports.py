@@ -42,6 +42,15 @@ def complete_chat_record(
     return _read_pixels_in_card(source) | dict(record)
 
 
+def has_card_with_template(source: str) -> bool:
+    """Return whether the code in an export's card uses the chat template.
+
+    Up to 530b505b, nothing else in an export says that it was trained on chats.
+    """
+    card = read_model_file(source, _CARD) or ""
+    return "\nthinwire_run: " in card and ".apply_chat_template(" in card
+
+
 def _read_pixels_in_card(source: str) -> dict[str, Any]:
     """Return the limit of images, which 2b6fd98b has named only in the text of the card."""
     if not os.path.isfile(Path(source, _CARD)):  # noqa: PTH113  The name may be too long for Path.

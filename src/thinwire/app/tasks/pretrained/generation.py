@@ -15,7 +15,8 @@ from torch import Tensor
 
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data.record import Record
-from thinwire.app.runs.chat_setup import read_sampling
+from thinwire.app.runs.chat_setup import ChatSetup, read_sampling
+from thinwire.app.runs.run_info import STAND_IN
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.base import GenerationSetup
 from thinwire.app.tasks.image_set import ImageSet
@@ -118,7 +119,12 @@ class PretrainedGeneration(GenerationSetup):
         """Asks the model with chats, if it has a chat template."""
         if not self._tokenizer.hf.chat_template:
             return None
-        return Asker.of_run(self._config, self._folder, self._tokenizer)
+        return Asker(self._tokenizer, self.setup)
+
+    @functools.cached_property
+    def setup(self) -> ChatSetup:
+        """How the model was asked in training."""
+        return chat_setup.load_chat_setup(self._config, self._folder, self._tokenizer)
 
     def show_images(self, chat: Record) -> ImageSet:
         show_images(self._config, self._tokenizer, [chat])
@@ -130,9 +136,11 @@ class PretrainedGeneration(GenerationSetup):
 
     def encode(self, text: str) -> list[int]:
         # After a run on plain texts, a prompt begins as they did; otherwise as in transformers.
-        is_chat_run = StoredRun(self._folder).has_learned_answers(self._config)
-        encode = self._tokenizer.encode_texts if is_chat_run else self._tokenizer.encode_plain
-        return encode([text])[0]
+        run = StoredRun(self._folder)
+        is_foreign = run.is_asked_in_template is None and run.info.run == STAND_IN
+        if run.is_asked_in_template or is_foreign:
+            return self._tokenizer.encode_texts([text])[0]
+        return self._tokenizer.encode_plain([text])[0]
 
     def decode(self, tokens: Sequence[int]) -> str:
         text: str = self._tokenizer.hf.decode(list(tokens), skip_special_tokens=True)

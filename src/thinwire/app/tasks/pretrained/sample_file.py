@@ -155,6 +155,7 @@ def _to_arrays(
     values["prompts"] = [(example.text, example.ids) for example in texts.examples]
     values["expected"] = [(example.answer, example.is_trained) for example in texts.examples]
     document = {key: values[key] for key in _KEYS}
+    document["prompt_end"] = texts.prompt_end
     document["details"] = find_details(texts.notes)
     document["images"] = texts.images and dataclasses.asdict(texts.images)
     arrays: dict[str, array_file.Array] = {}
@@ -176,6 +177,7 @@ def _build_texts(document: Any, arrays: Mapping[str, np.ndarray]) -> Texts:
     fields = {key: document[key] for key in _KEYS}
     examples = zip(fields.pop("prompts"), fields.pop("expected"), strict=True)
     fields["examples"] = [Example(*prompt, *expected) for prompt, expected in examples]
+    fields["prompt_end"] = document.get("prompt_end")  # The files of earlier releases lack it.
     fields["classes"] = tuple(fields["classes"])
     fields["notes"] = mark_details(fields["notes"], document["details"])
     fields["left_out"] = parse_value(list[LeftOut], fields["left_out"])

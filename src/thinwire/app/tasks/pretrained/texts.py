@@ -87,6 +87,7 @@ class Texts(Data):
         cut: The number of texts that were truncated to one sample.
         system: The system prompt that most chats share, or "".
         arguments: The chat template's arguments for most chats; None if no chat is trained.
+        prompt_end: The text after most questions, if they are joined for lack of a template.
         examples: The prompts whose answers the run shows before and after training.
         num_examples: The value of ``train.examples`` for which they were picked.
     """
@@ -111,6 +112,7 @@ class Texts(Data):
     system: str = ""
     thinking: str | None = None
     arguments: Mapping[str, Any] | None = None
+    prompt_end: str | None = None
     date: str | None = None
 
     # Which records are trained on, and which are held out.
@@ -281,6 +283,7 @@ def _build_texts(
         system=common_system_prompt(dataset.train),
         thinking=asking.thinking,
         arguments=asking.arguments,
+        prompt_end=asking.prompt_end,
         date=tokenizer.date,
         # Which records are trained on.
         records=_count_records(config, dataset, len(validation or ())),

@@ -320,6 +320,12 @@ class Tokenizer:
             return False
         return not (loss == "completion" and record.exchange and _is_two_texts(record))
 
+    def find_prompt_end(self, record: Record, loss: str) -> str | None:
+        """Return the text after a record's question, if it is joined for lack of a template."""
+        if not self._is_plain_exchange(record) or (loss == "completion" and _is_two_texts(record)):
+            return None
+        return _split_exchange(record)[1]
+
     def encode_prompt(
         self, record: Record, count: int, arguments: Mapping[str, Any] | None = None
     ) -> list[int]:
@@ -697,7 +703,13 @@ def iter_chunks(records: Sequence[Record], size: int = CHUNK) -> Iterator[Sequen
 
 def _question_and_answer(record: Record) -> tuple[str, str]:
     """Return a record's question with all earlier messages, and its answer on a new line."""
+    question, end, answer = _split_exchange(record)
+    return question + end, answer
+
+
+def _split_exchange(record: Record) -> tuple[str, str, str]:
+    """Return the messages before a record's answer, the text that follows them, and the answer."""
     *before, answer = (message["content"] for message in record.content)
     question = "\n\n".join(before)
     has_space = question[-1:].isspace() or answer[:1].isspace()
-    return question + ("" if has_space else "\n"), answer
+    return question, "" if has_space else "\n", answer

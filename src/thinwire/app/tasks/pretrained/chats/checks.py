@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import json
+import statistics
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -45,11 +46,13 @@ class Asking(NamedTuple):
         thinking: The value of ``data.thinking``; None if the template knows no thinking.
         arguments: The template's arguments for most chats; None if no chat is trained.
         notes: Lines for the user on both, and on prompts that training does not show.
+        prompt_end: The result of ``Tokenizer.find_prompt_end`` for most questions.
     """
 
     thinking: str | None = None
     arguments: dict[str, Any] | None = None
     notes: tuple[str, ...] = ()
+    prompt_end: str | None = None
 
 
 def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenizer) -> Asking:
@@ -62,7 +65,8 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
     sides = (side for record in records for side in record.sides)
     chats = [side for side in sides if tokenizer.uses_template(side, config.data.loss)]
     if not chats:
-        return Asking()
+        ends = [tokenizer.find_prompt_end(x, config.data.loss) for x in records if x.exchange]
+        return Asking(prompt_end=statistics.mode(ends or [None]))
     modes = [tokenizer.choose_mode(chat) for chat in chats]
     arguments = _common_arguments([mode.arguments for mode in modes])
     notes = []
