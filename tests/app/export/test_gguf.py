@@ -116,7 +116,7 @@ def test_the_command_refuses_before_it_reads_a_checkpoint(
 
 def test_asking_for_a_family_imports_no_large_library():
     code = (
-        "import sys; from thinwire.app.export.gguf import can_export;"
+        "import sys; from thinwire.app.config.llama_cpp import can_export;"
         "assert can_export('qwen3_moe') and not can_export('gpt2');"
         "assert not {'torch', 'transformers', 'gguf'} & {*sys.modules}"
     )

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from thinwire.app.cli import next_commands
+from thinwire.app.runs import next_commands
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.train.report import details, overview
 
@@ -98,7 +98,7 @@ def test_keeping_the_best_step_is_advised_only_if_it_was_not_the_last(tmp_path, 
     RunInfo.create(tmp_path)
     summary = {"steps": 6, "lowest_validation": {"step": lowest}}
     (tmp_path / "summary.json").write_text(json.dumps(summary))
-    assert len([*next_commands._suggest_other_step(tmp_path, True)]) == count
+    assert len([*next_commands.suggest_other_step(tmp_path)]) == count
 
 
 def test_the_hit_rate_is_that_of_the_worst_link_with_a_cache():

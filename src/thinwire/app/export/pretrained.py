@@ -24,6 +24,7 @@ from thinwire.app.config.config import (
     ConfigError,
     LoraConfig,
 )
+from thinwire.app.config.llama_cpp import CONVERTER, can_export, find_converter
 from thinwire.app.config.requests import Reason
 from thinwire.app.config.spelling import BACKUP, BASE_ROWS
 from thinwire.app.export import gguf, unloaded
@@ -115,7 +116,7 @@ def check_gguf_exportable(
     hf_config = load_hf_config(config)
     if getattr(hf_config, LAYOUT, None):
         raise ConfigError(f"llama.cpp can't run the shrunk model of {folder}; use --to hf")
-    if not gguf.can_export(hf_config.model_type):
+    if not can_export(hf_config.model_type):
         if form == gguf.ADAPTER:
             raise ConfigError(
                 f"--to {form} does not support {hf_config.model_type} models; use --to gguf"
@@ -144,7 +145,7 @@ def check_gguf_exportable(
 
 def needs_hf_converter(config: Config) -> bool:
     """Return whether only llama.cpp's converter writes the family of a run as GGUF."""
-    return not gguf.can_export(load_hf_config(config).model_type)
+    return not can_export(load_hf_config(config).model_type)
 
 
 def needs_projector(config: Config) -> bool:
@@ -186,14 +187,14 @@ def describe_gguf_export(config: Config) -> str:
     family = hf_config.model_type
     if getattr(hf_config, LAYOUT, None):
         return "note: there will be no GGUF export, since llama.cpp can't run a shrunk model"
-    if gguf.can_export(family):
+    if can_export(family):
         try:
             build_converter(hf_config)
         except ConfigError as error:
             return f"note: there will be no GGUF export: {error}"
         return f"{Reason.EXPORT} thinwire writes {family} models as GGUF itself"
-    script = f"llama.cpp's {hf_converter.SCRIPT}"
-    if hf_converter.find_converter() is None:
+    script = f"llama.cpp's {CONVERTER}"
+    if find_converter() is None:
         return f"note: a GGUF export of {family} needs {script}, which is not on PATH"
     return f"note: a GGUF export of {family} will call {script}"
 

@@ -29,6 +29,11 @@ def name_base(source: str) -> str:
     return str(stored.get("model.path", source))
 
 
+def has_learned_images(folder: Path) -> bool:
+    """Return whether the chats of the run in ``folder`` had images."""
+    return (folder / IMAGES).exists()
+
+
 def count_machines(config: Config) -> int:
     """Return the number of machines over which a stored run has spread one copy of its model."""
     if not config.machines:

@@ -31,37 +31,8 @@ BITS = {"f32": 32, "f16": 16, "bf16": 16, "q8_0": 8.5, "q5_0": 5.5, "q4_0": 4.5,
 BELOW_8_BITS = (*NARROW_TYPES, *MIXED_TYPES)
 #: The values of ``--dtype``.
 TYPE_NAMES = tuple(dict.fromkeys([*DTYPES, *DTYPES.values(), *BELOW_8_BITS]))
-#: The architecture of llama.cpp for each ``model_type`` of transformers.
-ARCHITECTURES = {
-    "llama": "llama",
-    "smollm3": "smollm3",
-    "mistral": "llama",
-    "mixtral": "llama",
-    "qwen2": "qwen2",
-    "qwen2_moe": "qwen2moe",
-    "qwen3": "qwen3",
-    "qwen3_moe": "qwen3moe",
-    "qwen3_5": "qwen35",
-    "qwen3_5_text": "qwen35",
-    "qwen3_5_moe": "qwen35moe",
-    "qwen3_5_moe_text": "qwen35moe",
-    "gemma": "gemma",
-    "gemma2": "gemma2",
-    "gemma3_text": "gemma3",
-    "gemma3": "gemma3",
-    "gemma4": "gemma4",
-    "gemma4_text": "gemma4",
-    "gemma4_unified": "gemma4",
-    "gemma4_unified_text": "gemma4",
-    "gpt_oss": "gpt-oss",
-}
 
 
 def shorten_type(dtype: str) -> str:
     """Return the name that GGUF has for a type, such as f16 for float16."""
     return next((short for short, long in DTYPES.items() if long == dtype), dtype)
-
-
-def can_export(model_type: str) -> bool:
-    """Return whether causal language models of this ``model_type`` can be exported as GGUF."""
-    return model_type in ARCHITECTURES

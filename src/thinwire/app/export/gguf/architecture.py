@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from thinwire.app.config.config import ConfigError
-from thinwire.app.export.gguf import ARCHITECTURES
+from thinwire.app.config.llama_cpp import ARCHITECTURES
 
 #: The names of layers in GGUF. A layer with two names is split, and a name may have its own ending.
 NAMES = {

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from thinwire.app.config.llama_cpp import find_converter
 from thinwire.app.export.disk_needs import DiskNeeds
-from thinwire.app.export.gguf import hf_converter
 from thinwire.app.export.gguf.families import build_converter
 from thinwire.app.export.gguf.modelfile import write_modelfile
 from thinwire.app.export.gguf.server_defaults import general_metadata, pin_templates
@@ -63,7 +63,7 @@ def write_gguf_folder(
         changed = merged.list_trained()
         needs.add_download(trained.base, trained.list_base_tensors(merged.sources))
         # The projector is written afterwards, in f16 and from whole files.
-        if Files(source).has_vision_config() and hf_converter.find_converter() is not None:
+        if Files(source).has_vision_config() and find_converter() is not None:
             tower = trained.layout.keys() - merged.sources
             needs.written += 2 * sum(trained.layout[name].numel() for name in tower)
             needs.add_download(trained.base)

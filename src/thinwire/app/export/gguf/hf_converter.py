@@ -2,42 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 from thinwire.app.config.config import ConfigError
+from thinwire.app.config.llama_cpp import CONVERTER, QUANTIZER, find_converter
 from thinwire.app.export.gguf import BITS, DTYPES, llama_quantize
 from thinwire.app.export.gguf.programs import run_program
 from thinwire.utils.console.words import shell_line
 
-SCRIPT = "convert_hf_to_gguf.py"
 _REPOSITORY = "https://github.com/ggml-org/llama.cpp"
 _LISTING_SECONDS = 120  # The converter imports torch and transformers.
-
-
-def find_converter() -> list[str] | None:
-    """Return the command that starts the converter, or None if the user does not have it.
-
-    It is on PATH, or in the checkout whose ``build/bin`` is on PATH.
-    """
-    folders = [Path(folder) for folder in os.get_exec_path() if folder]
-    program = shutil.which(llama_quantize.PROGRAM)
-    if program is not None:
-        folders += Path(program).resolve().parents[:3]
-    for folder in folders:
-        for path in (folder / SCRIPT, (folder / SCRIPT).with_suffix("")):
-            with contextlib.suppress(OSError), path.open("rb") as file:
-                # A package names its own interpreter. A checkout takes any, and ours has torch.
-                first_line = file.readline(200)
-                has_interpreter = first_line.startswith(b"#!") and b"env python" not in first_line
-                if has_interpreter and os.access(path, os.X_OK):
-                    return [str(path.absolute())]
-                return [sys.executable, str(path.absolute())]
-    return None
 
 
 def check_converter(architecture: str, folder: Path, dtype: str) -> None:
@@ -54,15 +30,15 @@ def check_converter(architecture: str, folder: Path, dtype: str) -> None:
         steps = [
             ["git", "clone", _REPOSITORY],
             ["thinwire", "export", str(folder), "--to", "hf", "--out", str(merged)],
-            *_list_steps(["python", f"llama.cpp/{SCRIPT}"], merged, folder, dtype),
+            *_list_steps(["python", f"llama.cpp/{CONVERTER}"], merged, folder, dtype),
         ]
         raise ConfigError(
-            f"--to gguf needs llama.cpp's {SCRIPT} for {architecture}; put its folder on PATH, or "
+            f"--to gguf needs llama.cpp's {CONVERTER} for {architecture}; put its folder on PATH, or "
             f"run: {_join_steps(steps)}"
         )
-    if dtype not in DTYPES and shutil.which(llama_quantize.PROGRAM) is None:
+    if dtype not in DTYPES and shutil.which(QUANTIZER) is None:
         raise ConfigError(
-            f"--dtype {dtype} needs {llama_quantize.PROGRAM} on PATH for {architecture}; install "
+            f"--dtype {dtype} needs {QUANTIZER} on PATH for {architecture}; install "
             "the package llama.cpp, or use --dtype q8_0"
         )
     known = _list_architectures(command)
@@ -99,12 +75,12 @@ def convert(merged: Path, path: Path, dtype: str, is_projector: bool = False) ->
     """
     command = find_converter()
     if command is None:
-        raise ConfigError(f"{SCRIPT} is no longer on PATH")
+        raise ConfigError(f"{CONVERTER} is no longer on PATH")
     if dtype in DTYPES:
         command = _add_arguments(command, merged.absolute(), path.absolute(), dtype)
         if is_projector:
             command.append("--mmproj")
-        run_program(SCRIPT, command, path)
+        run_program(CONVERTER, command, path)
         return []
     source = path.with_name(".unquantized.gguf")
     try:
@@ -121,7 +97,7 @@ def count_written_bits(dtype: str) -> float:
 
 def format_commands(merged: Path, dtype: str) -> str:
     """Return the line with which the user converts the folder ``merged`` by hand."""
-    command = find_converter() or ["python", SCRIPT]
+    command = find_converter() or ["python", CONVERTER]
     return _join_steps(_list_steps(command, merged, merged, dtype))
 
 
@@ -130,7 +106,7 @@ def _list_steps(command: list[str], merged: Path, out: Path, dtype: str) -> list
     if dtype in DTYPES:
         return [_add_arguments(command, merged, path, dtype)]
     source = out / "model-f16.gguf"
-    quantize = [llama_quantize.PROGRAM, str(source), str(path), dtype.upper()]
+    quantize = [QUANTIZER, str(source), str(path), dtype.upper()]
     return [_add_arguments(command, merged, source, "f16"), quantize]
 
 

@@ -7,10 +7,10 @@ import shutil
 from pathlib import Path
 
 from thinwire.app.config.config import ConfigError
+from thinwire.app.config.llama_cpp import QUANTIZER
 from thinwire.app.export.gguf.programs import run_program
 from thinwire.utils.console.bar import Bar
 
-PROGRAM = "llama-quantize"
 _ADVICE = "update llama.cpp, or use --dtype q4_0 or q5_0, which need no program"
 _TENSOR = re.compile(r"\[ *\d+/ *(\d+)\]")  # It begins the line of each tensor: [  12/ 272]
 _FALLBACK = re.compile(r"(\d+ of \d+) tensor\(s\) required fallback")
@@ -18,10 +18,10 @@ _FALLBACK = re.compile(r"(\d+ of \d+) tensor\(s\) required fallback")
 
 def find_llama_quantize(dtype: str) -> str:
     """Return the path of ``llama-quantize``. Raises ConfigError if it is not installed."""
-    path = shutil.which(PROGRAM)
+    path = shutil.which(QUANTIZER)
     if path is None:
         raise ConfigError(
-            f"--dtype {dtype} needs {PROGRAM} on PATH; install the package llama.cpp with brew, "
+            f"--dtype {dtype} needs {QUANTIZER} on PATH; install the package llama.cpp with brew, "
             "winget or conda (conda-forge), or use --dtype q4_0 or q5_0, which need no program"
         )
     return path
@@ -48,7 +48,7 @@ def quantize(source: Path, target: Path, dtype: str, advice: str = _ADVICE) -> l
                 bar.advance(1 / int(tensor[1]))
 
         try:
-            log = run_program(PROGRAM, command, target, show_progress)
+            log = run_program(QUANTIZER, command, target, show_progress)
         except ConfigError as error:
             raise ConfigError(f"{error}; {advice}") from None
     fallback = _FALLBACK.search("\n".join(log))

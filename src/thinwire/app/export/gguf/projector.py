@@ -8,6 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from thinwire.app.config.config import ConfigError
+from thinwire.app.config.llama_cpp import CONVERTER, find_converter
 from thinwire.app.export.gguf import MODELFILE, hf_converter
 from thinwire.app.tasks.pretrained.base_model import base_files
 from thinwire.models.files import INDEX, WHOLE, Files
@@ -25,7 +26,7 @@ def write_projector(weights: str, processor: str, scratch: Path, out: Path) -> l
         scratch: A folder that the caller deletes.
         out: The folder of the export.
     """
-    if hf_converter.find_converter() is None:
+    if find_converter() is None:
         return []
     staging = scratch / "projector"
     try:
@@ -60,7 +61,7 @@ def describe_projector(export: Path) -> str:
         return f"{lack}, which is beside it as {FILE}"
     return (
         f"{lack} beside it as {FILE}; take the mmproj file from a GGUF release of the base, or "
-        f"write it with llama.cpp: python {hf_converter.SCRIPT} BASE_FOLDER --mmproj --outtype f16 "
+        f"write it with llama.cpp: python {CONVERTER} BASE_FOLDER --mmproj --outtype f16 "
         f"--outfile {FILE}"
     )
 

@@ -106,11 +106,6 @@ def has_outlived_files(data: DataConfig, folder: Path) -> bool:
     return bool(digest) and digest != held_out.hash_files(kept_data.stamp_files(data))
 
 
-def has_learned_images(folder: Path) -> bool:
-    """Return whether the chats of the run in ``folder`` had images."""
-    return (folder / IMAGES).exists()
-
-
 def check_data_paths(config: Config) -> None:
     """Raise ConfigError, with the option that mends it, if the data of a resumed run is gone."""
     data = config.data

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from thinwire.app.export.gguf import ARCHITECTURES
+from thinwire.app.config.llama_cpp import ARCHITECTURES
 from thinwire.app.export.gguf.architecture import GgufConverter
 from thinwire.app.export.gguf.families.gemma4 import Gemma4Converter
 from thinwire.app.export.gguf.families.gpt_oss import GptOssConverter
