@@ -165,7 +165,7 @@ def test_a_pipeline_of_flattened_texts_trains_and_answers_as_one_process(gemma4,
     summary = json.loads((tmp_path / "two" / "summary.json").read_text())
     assert packs or summary["prefix_saving"] > 0.3
     thinwire("export", "two", "--to=hf", "--out=merged", cwd=tmp_path)
-    ask = ["apple bread", "--tokens=6", "--temperature=0", "--json"]
+    ask = ["apple bread", "--no-chat", "--tokens=6", "--temperature=0", "--json"]
     out, _ = thinwire("generate", "two", *ask, "--nproc=2", "--codec=raw", cwd=tmp_path)
     merged = transformers.AutoModelForImageTextToText.from_pretrained(tmp_path / "merged")
     tokenizer = todays.tokenizer_of("gemma4-e4b")

@@ -141,7 +141,7 @@ def _evaluate(run, model, has_base):
 
 def _generate(run, model):
     image = [f"--image={_IMAGE}"] if run.story.sees else []
-    return run.terminal.type("generate", model, _QUESTION, "--chat", *image, "--tokens=2")
+    return run.terminal.type("generate", model, _QUESTION, *image, "--tokens=2")
 
 
 def _chat(run, model):

@@ -21,7 +21,8 @@ from thinwire.app.cli.train import parse_train_args
 from thinwire.app.runs.stored_run import StoredRun
 
 QUESTION = "one two"
-ASK = [QUESTION, "--chat", f"--tokens={TOKENS}", "--json"]
+ASK_AS_TRAINED = [QUESTION, f"--tokens={TOKENS}", "--json"]
+ASK = [*ASK_AS_TRAINED, "--chat"]
 
 
 @pytest.fixture(scope="module")
@@ -134,8 +135,8 @@ def test_a_model_answers_as_in_transformers_and_leaves_nothing(home, name):
     if name == "run/export-hf":
         forks.done("export", "run", cwd=home)
     before = list_files(home)
-    shown = forks.done("generate", name, *ASK, cwd=home)
     is_base = name == "base"
+    shown = forks.done("generate", name, *(ASK if is_base else ASK_AS_TRAINED), cwd=home)
     ((text, _),) = expected_turns(home, [QUESTION], "" if is_base else SYSTEM, is_base)
     assert json.loads(shown.stdout)["text"] == text
     assert list_files(home) == before
@@ -214,7 +215,7 @@ def run_on_two_machines(home, *words):
 def test_two_machines_answer_without_a_run(home, name):
     is_base = name == "base"
     ((text, _),) = expected_turns(home, [QUESTION], "" if is_base else SYSTEM, is_base)
-    document = run_on_two_machines(home, "generate", name, *ASK)
+    document = run_on_two_machines(home, "generate", name, *(ASK if is_base else ASK_AS_TRAINED))
     assert (document["text"], document["stages"]) == (text, 2)
 
 

@@ -113,21 +113,21 @@ def generated(run, *words):
 
 
 def test_a_text_is_printed_once_with_its_continuation(run, model, capsys):
-    document = generated(run, "one two", "--tokens=2")
+    document = generated(run, "one two", "--no-chat", "--tokens=2")
     expected = continued(model, "one two", 2)
     assert (document["text"], document["tokens"]) == (f" {expected}", 2)
     assert capsys.readouterr().out.startswith(f"one two {expected}\n\n2 tokens: the first after")
 
 
 def test_only_the_answer_of_a_chat_is_printed(run, answers, capsys):
-    generated(run, QUESTIONS[0], "--chat")
+    generated(run, QUESTIONS[0])
     assert capsys.readouterr().out.splitlines()[0].strip() == answers[0]
 
 
 def test_a_text_ends_with_the_last_position_of_the_model(run):
-    assert generated(run, " ".join(["one"] * (LIMIT - 1)))["tokens"] == 1
+    assert generated(run, " ".join(["one"] * (LIMIT - 1)), "--no-chat")["tokens"] == 1
 
 
 def test_a_prompt_that_leaves_no_room_for_an_answer_is_refused(run):
     with pytest.raises(ConfigError, match="has 64 tokens, but the model takes 1 to 63"):
-        generated(run, " ".join(["one"] * LIMIT))
+        generated(run, " ".join(["one"] * LIMIT), "--no-chat")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -21,6 +22,7 @@ from thinwire.app.export.gguf.server_defaults import can_pin_system_prompt
 from thinwire.app.export.pretrained import needs_projector
 from thinwire.app.runs.chat_setup import ChatSetup
 from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.app.tasks.pretrained.chats.rendering import evaluate_clock_calls
 from thinwire.app.tasks.pretrained.meta_model import choose_auto_class, load_hf_config
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.models.files import SHRUNK
@@ -193,10 +195,12 @@ def _write_text_inputs(config: Config, folder: Path, setup: ChatSetup) -> list[s
     if not (setup.template and setup.chats):
         prompt = _write_plain_prompt(config, folder, setup)
         return [*lines, f'inputs = tokenizer({prompt}, return_tensors="pt")']
-    date = []
-    if setup.date:  # The template would write the present day.
-        lines = ["import datetime", "", *lines]
-        date = [f'    strftime_now=datetime.date.fromisoformat("{setup.date}").strftime,']
+    if setup.date and isinstance(setup.template, str):
+        calls = evaluate_clock_calls(setup.template, datetime.date.fromisoformat(setup.date))
+        lines.append("# The template writes the day of the training, instead of today.")
+        for call, literal in calls.items():
+            replaced = f"tokenizer.chat_template.replace({call!r}, {literal!r})"
+            lines.append(f"tokenizer.chat_template = {replaced}")
     lines.append("messages = [")
     if setup.system:
         lines.append(f'    {{"role": "system", "content": {setup.system!r}}},')
@@ -205,8 +209,7 @@ def _write_text_inputs(config: Config, folder: Path, setup: ChatSetup) -> list[s
         '    {"role": "user", "content": "Hello!"},',
         "]",
         "inputs = tokenizer.apply_chat_template(",
-        '    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt",',
-        *date,
+        '    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt"',
         ")",
     ]
 

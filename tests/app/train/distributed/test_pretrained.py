@@ -167,7 +167,7 @@ def test_a_run_continues_a_text_as_its_export_does(pool: Pool, tmp_path: Path) -
     folder = tmp_path / "run"
     pool.run(run, words, str(folder), world_size=2)
     prompt = ["red", "one", "two"]
-    asked = [str(folder), " ".join(prompt), "--tokens=9", "--codec=raw"]
+    asked = [str(folder), " ".join(prompt), "--no-chat", "--tokens=9", "--codec=raw"]
     found, *_ = pool.run(continued, asked, world_size=3)
     assert isinstance(found, dict), found
 

@@ -186,7 +186,15 @@ def _pin_template_date(template: str, day: datetime.date | None) -> str:
     """Return a template that writes ``day``; transformers lets nobody replace its clock."""
     if day is None:
         return template
-    return _CLOCK.sub(lambda call: f"({json.dumps(day.strftime(call[2]))})", template)
+    for call, literal in evaluate_clock_calls(template, day).items():
+        template = template.replace(call, literal)
+    return template
+
+
+def evaluate_clock_calls(template: str, day: datetime.date) -> dict[str, str]:
+    """Return the calls with which a template reads the clock, each with its value on ``day``."""
+    calls = _CLOCK.finditer(template)
+    return {call[0]: f"({json.dumps(day.strftime(call[2]))})" for call in calls}
 
 
 def _list_called(messages: Sequence[Message]) -> list[str]:
