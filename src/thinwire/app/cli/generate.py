@@ -48,8 +48,6 @@ def run(arguments: Sequence[str]) -> int:
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     parser = build_parser("generate", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
     parser.add_argument("prompt", metavar="PROMPT", help="the message, or the text to continue")
-    text = "use the chat template, or continue plain text (default: as in training)"
-    parser.add_argument("--chat", action=argparse.BooleanOptionalAction, help=text)
     return vars(parser.read(arguments))
 
 
@@ -61,6 +59,8 @@ def build_parser(
     parser = build_run_parser(command, description, examples, nproc)
     system = 'the system prompt, or "" for none (default: that of most training chats)'
     if not defaults.converses:
+        text = "use the chat template, or continue plain text (default: as in training)"
+        parser.add_argument("--chat", action=argparse.BooleanOptionalAction, help=text)
         system += "; it implies --chat"
     parser.add_argument("--system", metavar="TEXT", help=system)
     if not defaults.serves:  # There, each request names its model.
