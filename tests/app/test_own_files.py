@@ -39,13 +39,13 @@ def _work_in_temporary_folder(tmp_path, monkeypatch):
 
 def test_a_report_takes_another_name_than_the_users_page_and_keeps_it(tmp_path, capsys):
     make_run(tmp_path / "run", 1)
-    fill(tmp_path, {"report.html": PAGE})
+    fill(tmp_path, {"run/report.html": PAGE})
     for _ in range(2):
         assert main(["report", "run"]) == 0
         out, err = capsys.readouterr()
-        assert out == "report-2.html\n"
+        assert out == "run/report-2.html\n"
         assert "report.html is not a report of thinwire" in err
-    assert Path("report.html").read_text() == PAGE
+    assert Path("run/report.html").read_text() == PAGE
 
 
 def test_a_report_refuses_a_named_file_that_is_no_report(tmp_path, capsys):
@@ -63,10 +63,10 @@ def test_a_report_refuses_a_named_file_that_is_no_report(tmp_path, capsys):
 )
 def test_a_report_replaces_an_earlier_page(tmp_path, capsys, earlier):
     make_run(tmp_path / "run", 1)
-    fill(tmp_path, {"report.html": earlier})
+    fill(tmp_path, {"run/report.html": earlier})
     assert main(["report", "run"]) == 0
-    assert capsys.readouterr() == ("report.html\n", "")
-    assert "uPlot" in Path("report.html").read_text()
+    assert capsys.readouterr() == ("run/report.html\n", "")
+    assert "uPlot" in Path("run/report.html").read_text()
 
 
 def test_a_run_keeps_the_users_page_in_its_folder(tmp_path, capsys):

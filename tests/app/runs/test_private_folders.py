@@ -64,5 +64,5 @@ def test_a_stored_run_is_closed_when_it_is_written_to_and_so_is_its_report(tmp_p
         run.chmod(0o755)
         forks.done(command, "run", cwd=tmp_path)
         assert read_mode(run) == 0o700, command
-    forks.done("report", "run", cwd=tmp_path)
+    forks.done("report", "run", "--out=.", cwd=tmp_path)
     assert read_mode(tmp_path / "report.html") == 0o600

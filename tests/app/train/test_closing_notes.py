@@ -93,6 +93,13 @@ def test_traffic_beside_the_steps_is_named_where_it_is_large():
     assert line == "50 MB in all; checkpoint copies 44 MB; training steps 5 MB"
 
 
+def test_the_saving_is_that_of_the_steps_alone():
+    rows = [("between replicas", 10e6, 78e6), ("model", 2e6, 40e6)]
+    kinds = [{"kind": k, "sent_bytes": n, "uncompressed_bytes": plain} for k, n, plain in rows]
+    line = overview._describe_traffic({"sent_bytes": 12e6, "kinds": kinds})
+    assert line.endswith("training steps 10 MB instead of 78 MB, 7.8x fewer bytes")
+
+
 @pytest.mark.parametrize(("lowest", "count"), [(6, 0), (4, 1)])
 def test_keeping_the_best_step_is_advised_only_if_it_was_not_the_last(tmp_path, lowest, count):
     RunInfo.create(tmp_path)

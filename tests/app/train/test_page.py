@@ -1,15 +1,12 @@
 """A run as it is seen: the page, written and live, loggers, the trace and bars."""
 
 import contextlib
-import html
 import http.client
 import io
 import json
 import re
-import shutil
 import socket
 import statistics
-import subprocess
 import threading
 import time
 
@@ -18,6 +15,7 @@ from rich.console import Console
 
 from tests import forks
 from tests.app.pooled_runs import TINY, text_in
+from tests.browser import needs_chromium, open_browser
 from thinwire.app.cli import main
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.train.report.page import watch
@@ -48,26 +46,16 @@ def summary_of(run):
     return json.loads((run / "summary.json").read_text())
 
 
-@pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")
+@needs_chromium
 @pytest.mark.long
 def test_a_browser_draws_the_summarys_numbers_and_names_stay_text(run, tmp_path):
-    words = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--no-first-run"]
-    words += [
-        "--disable-background-networking",
-        "--disable-component-update",
-        "--host-resolver-rules=MAP * ~NOTFOUND",
-    ]
-    words += [f"--user-data-dir={tmp_path}", "--enable-logging=stderr", "--dump-dom"]
-    shown = subprocess.run(
-        [*words, (run / "report.html").as_uri()],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=100,
-    )
-    drawn, summary = re.search("<main.*</main>", shown.stdout, re.DOTALL)[0], summary_of(run)
-    assert ("CONSOLE" in shown.stderr, drawn.count("<canvas")) == (False, 5)
-    assert html.escape(NAME) in drawn
+    with open_browser(tmp_path) as tab:
+        tab.open((run / "report.html").as_uri())
+        assert tab.run("document.querySelectorAll('canvas').length") == 5
+        assert tab.run("document.images.length") == 0
+        drawn = tab.text
+    summary = summary_of(run)
+    assert NAME in drawn
     assert f"{summary['val_loss']:.4f}" in drawn
     assert f"{summary['traffic']['sent_bytes'] / 1e3:.2f} kB" in drawn
 

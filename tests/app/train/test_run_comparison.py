@@ -170,6 +170,43 @@ def test_the_page_of_a_folder_of_runs_is_written_into_it(tmp_path, monkeypatch, 
     assert main(["report", *map(str, tmp_path.glob("runs/*")), "--out=all.html"]) == 0
 
 
+@pytest.mark.parametrize(
+    ("words", "page"),
+    [
+        (["one"], "one/report.html"),
+        (["one", "two"], "report.html"),
+        (["one", "--out=new/"], "new/report.html"),
+        (["one", "--out=new/page"], "new/page"),
+    ],
+)
+def test_the_page_is_written_where_its_path_says(tmp_path, monkeypatch, capsys, words, page):
+    monkeypatch.chdir(tmp_path)
+    make_run(tmp_path / "one", 1)
+    make_run(tmp_path / "two", 2)
+    assert main(["report", *words]) == 0
+    assert capsys.readouterr().out == f"{page}\n"
+    assert "uPlot" in (tmp_path / page).read_text()
+
+
+def test_the_page_of_a_run_that_cannot_take_it_goes_into_the_working_folder(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    make_run(tmp_path / "one", 1)
+    (tmp_path / "one/report.html").mkdir()  # Unlike a read-only folder, this also stops root.
+    assert main(["report", "one"]) == 0
+    out, err = capsys.readouterr()
+    assert out == "report.html\n"
+    assert "can't write one/report.html" in err
+
+
+def test_a_run_that_has_not_begun_differs_only_in_what_was_typed(tmp_path, report):
+    make_run(tmp_path / "one", 1, typed={"train.lr": 0.1}, chosen="[train]\nlr = 0.1\nbatch = 4")
+    make_run(tmp_path / "two", 2, typed={"train.lr": 0.2}, chosen="[train]\nlr = 0.2\nbatch = 32")
+    (tmp_path / "two/summary.json").unlink()
+    assert json.loads(report("--json").out)["runs"][1]["differences"] == {"train.lr": "0.2"}
+
+
 def test_dpo_losses_with_other_betas_are_not_compared(tmp_path, report):
     for number in 1, 2:
         chosen = f"[train]\ndpo = true\nbeta = 0.{number}"

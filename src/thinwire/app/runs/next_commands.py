@@ -95,7 +95,8 @@ def suggest_uses(folder: Path, estimate_sizes: SizeEstimator | None = None) -> I
 
     if kind == CAUSAL:
         yield _suggest_question(run, nodes)
-    command = _format_command("eval", folder, "DATA", "--base", *nodes)
+    base = [] if config.train.dpo else ["--base"]  # Pairs are always scored against a reference.
+    command = _format_command("eval", folder, "DATA", *base, *nodes)
     yield Suggestion("to score it on other data", command, is_detail=True)
 
     # Only a merge has the quantized base on which the adapter has learned.
@@ -136,7 +137,7 @@ def _suggest_gguf(
     export = _format_command("export", run.folder, *options)
     nbytes = estimate_sizes(run.folder, dtypes) if estimate_sizes else ()
     if not nbytes:
-        yield Suggestion("for Ollama and llama.cpp", export)
+        yield Suggestion("to make a file for Ollama and llama.cpp", export)
         return
 
     size, *sizes = map(bytes_text, nbytes)

@@ -33,8 +33,8 @@ def check_converter(architecture: str, folder: Path, dtype: str) -> None:
             *_list_steps(["python", f"llama.cpp/{CONVERTER}"], merged, folder, dtype),
         ]
         raise ConfigError(
-            f"--to gguf needs llama.cpp's {CONVERTER} for {architecture}; put its folder on PATH, or "
-            f"run: {_join_steps(steps)}"
+            f"--to gguf needs llama.cpp's {CONVERTER} for {architecture}; put its folder on PATH, "
+            f"or run: {_join_steps(steps)}"
         )
     if dtype not in DTYPES and shutil.which(QUANTIZER) is None:
         raise ConfigError(

@@ -384,6 +384,7 @@ class Machine(Peer):
         kind = _COPIES if is_received else self._get_file_kind(name)
         counts = self.transferred.setdefault(kind, [0, 0])
         counts[0] += sent
-        counts[1] += nbytes
+        # A copy skips the blocks that are here already, which is no compression.
+        counts[1] += sent if kind == _COPIES else nbytes
         if not is_received:
             self._bar.advance(nbytes)

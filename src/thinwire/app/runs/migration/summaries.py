@@ -23,6 +23,7 @@ def complete_summary(summary: Any) -> Any:
     try:
         for step in (add_traffic, add_prefix_saving, add_side_values, add_validation):
             summary = step(summary)
+        summary = count_copies_as_sent(summary)
     except (LookupError, TypeError):
         raise ValueError("the summary is damaged") from None
     return summary
@@ -53,6 +54,18 @@ def add_traffic(summary: dict[str, Any]) -> dict[str, Any]:
     ]
     totals = {"sent_bytes": sum(sent.values()), "uncompressed_bytes": sum(uncompressed.values())}
     return summary | {"traffic": totals | {"kinds": kinds}}
+
+
+def count_copies_as_sent(summary: dict[str, Any]) -> dict[str, Any]:
+    """Undo that the releases up to 530b505b counted a copy's skipped blocks as compressed."""
+    if "traffic" not in summary:
+        return summary
+    traffic = summary["traffic"] | {"kinds": [*map(dict, summary["traffic"]["kinds"])]}
+    for row in traffic["kinds"]:
+        if row["kind"] == "checkpoint copies":
+            traffic["uncompressed_bytes"] -= row["uncompressed_bytes"] - row["sent_bytes"]
+            row["uncompressed_bytes"] = row["sent_bytes"]
+    return summary | {"traffic": traffic}
 
 
 def add_prefix_saving(summary: dict[str, Any]) -> dict[str, Any]:

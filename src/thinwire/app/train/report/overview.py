@@ -33,6 +33,7 @@ from thinwire.app.train.report.divergences import format_costs
 from thinwire.app.train.report.metric_names import read_scores
 from thinwire.app.train.report.opening import print_labelled
 from thinwire.app.train.report.page import report
+from thinwire.app.train.report.saving import is_step_traffic, sum_step_traffic
 from thinwire.app.train.report.scores import format_scores
 from thinwire.data_parallel.exchanges import SparseLoCo, exchange
 from thinwire.network.tls.group import SealedGroup
@@ -50,7 +51,6 @@ _LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value wit
 _MAX_LEFT_OUT = 20
 _MAX_CHARS = 300  # characters of a prompt or an answer
 _MAX_CHARS_BRIEF = 130  # without --verbose; they fill two rows
-_STEP_KINDS = ("activations", "gradients", "between replicas")
 _LARGE_SHARE = 0.05  # of all traffic, from which a kind of it is named
 _FEW_STEPS = 20  # With fewer, a model hardly changes.
 _MAX_VALIDATIONS = 8  # whose losses fill a row
@@ -334,14 +334,15 @@ def _print_example(screen: Console, example: Mapping[str, Any]) -> None:
 
 
 def _describe_traffic(total: Mapping[str, Any]) -> str:
-    """Describe all traffic; that of the steps stands apart where files and probes outweigh it."""
-    rows = [row for row in total["kinds"] if row["kind"] in _STEP_KINDS]
-    steps = {name: sum(row[name] for row in rows) for name in ("sent_bytes", "uncompressed_bytes")}
-    if not 0 < 2 * steps["sent_bytes"] < total["sent_bytes"]:
-        return _format_bytes_saved(total)
-    others = [row for row in total["kinds"] if row["kind"] not in _STEP_KINDS]
+    """Describe all traffic; the saving is that of the steps, without files and validation."""
+    steps = sum_step_traffic(total)
+    if not steps["sent_bytes"]:
+        return bytes_text(total["sent_bytes"])
+    others = [row for row in total["kinds"] if not is_step_traffic(row)]
     others.sort(key=lambda row: row["sent_bytes"], reverse=True)
     large = [row for row in others if row["sent_bytes"] >= _LARGE_SHARE * total["sent_bytes"]]
+    if not large:  # The steps have sent nearly all.
+        return f"training steps {_format_bytes_saved(steps)}"
     parts = [f"{row['kind']} {bytes_text(row['sent_bytes'])}" for row in large]
     parts.append(f"training steps {_format_bytes_saved(steps)}")
     return f"{bytes_text(total['sent_bytes'])} in all; {'; '.join(parts)}"
@@ -358,7 +359,7 @@ def _format_bytes_saved(total: Mapping[str, Any]) -> str:
 def print_traffic(screen: Console, total: Mapping[str, Any]) -> None:
     """Print the bytes that compression has saved, and the table of all traffic."""
     if total["kinds"]:
-        screen.print(f"traffic: {_format_bytes_saved(total)}", style="bold")
+        screen.print(f"traffic: {_describe_traffic(total)}", style="bold")
         screen.print(build_traffic_table(total))
 
 

@@ -91,14 +91,15 @@ def compute_step_costs(
     several = config.pipelines > 1
     latency_ms = 0.0
     if hops or several:
-        latencies = count_critical_latencies(config, config.pipeline.schedule, depth)
-        latency_ms = 1e3 * latencies * (get_latency(config.link) + latency_s)
+        latency_ms = estimate_latency_ms(config, latency_s, depth)
     link_ms = 0.0
     if get_rate(config.link) is not None:
         link_ms = max(ms_per_step("link_s"))
     elif hops or several:
-        waited_ms = 1e3 * estimate_link_wait(per_rank, config, microbatches) / steps
-        link_ms = min(max(0.0, waited_ms - latency_ms), 1e3 * sending_s / steps)
+        link_s = estimate_link_time(
+            per_rank, config, microbatches, steps * latency_ms / 1e3, sending_s
+        )
+        link_ms = 1e3 * link_s / steps
     return StepCosts(
         step_ms=max(ms_per_step("step_s")),
         compute_ms=max(ms_per_step("compute_s")),
@@ -111,12 +112,27 @@ def compute_step_costs(
     )
 
 
-def estimate_link_wait(
-    per_rank: Sequence[Mapping[str, float]], config: Config, microbatches: Sequence[int] = ()
-) -> float:
-    """Return the time that the ranks have waited for real links, and not for each other's work.
+def estimate_latency_ms(config: Config, latency_s: float, depth: int | None) -> float:
+    """Return what the emulated latency and the real one of ``latency_s`` add to a step."""
+    latencies = count_critical_latencies(config, config.pipeline.schedule, depth)
+    return 1e3 * latencies * (get_latency(config.link) + latency_s)
 
-    ``microbatches`` has the sizes of those of a typical step; by default they are equal.
+
+def estimate_link_time(
+    per_rank: Sequence[Mapping[str, float]],
+    config: Config,
+    microbatches: Sequence[int],
+    latency: float,
+    sending: float,
+) -> float:
+    """Return the time that the ranks have waited for the bandwidth of real links.
+
+    Args:
+        per_rank: The times of each rank, whose unit and steps all other times share.
+        config: The run's settings.
+        microbatches: The sizes of those of a typical step; if it is empty, they are equal.
+        latency: The part of the waits that latency explains.
+        sending: The time of all pipelines' bytes at the measured bandwidth, which is the limit.
     """
     sizes = microbatches or [1] * config.pipeline.microbatches
     busy = [rank["compute_s"] + rank["codec_s"] for rank in per_rank]
@@ -124,7 +140,8 @@ def estimate_link_wait(
     # Even without links, the busiest stage idles while the others fill and drain the pipeline.
     bubble = max(0.0, whole_pipeline - max(busy)) * max(sizes) / sum(sizes)
     unexplained = max(rank["step_s"] for rank in per_rank) - max(busy) - bubble
-    return max(0.0, min(unexplained, *(rank["wait_s"] for rank in per_rank)))
+    waited = min(unexplained, *(rank["wait_s"] for rank in per_rank))
+    return min(max(0.0, waited - latency), sending)
 
 
 def describe_bottleneck(

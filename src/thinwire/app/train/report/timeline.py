@@ -12,7 +12,7 @@ from thinwire import ranks
 from thinwire.app.runs.checkpoint.manifest import software_versions
 from thinwire.app.runs.metrics import MetricsWriter
 from thinwire.app.tasks.microbatches import Microbatching
-from thinwire.app.train.report.step_costs import estimate_link_wait
+from thinwire.app.train.report.step_costs import estimate_latency_ms, estimate_link_time
 
 if TYPE_CHECKING:
     from thinwire.app.train.build import Run
@@ -50,7 +50,8 @@ class StepTimeLog:
         self._sums = dict.fromkeys(_TIMERS, 0.0)
         self._steps = 0
         self._sizes = estimate_microbatch_sizes(run)
-        self.step_bytes = math.inf  # This is the mean traffic of a step, once it has been counted.
+        self.step_bytes = math.inf  # The pipeline's mean traffic of a step, once it is counted.
+        self._latency_ms = self._estimate_latency_ms(run.config.pipeline.depth)
         self.write({"step": done, "versions": software_versions(), "stopped": False})
 
     def add_step(
@@ -71,21 +72,37 @@ class StepTimeLog:
         stage_indices = [stage.stage_index for stage in run.stages]
         times = ranks.gather_json([stage_indices, *means], run.groups.pipeline)
         per_rank = [dict(zip(_TIMERS, values, strict=True)) for _, *values in times]
-        link_wait = estimate_link_wait(per_rank, run.config, self._sizes)
-        if run.machines.bandwidth:
-            link_wait = min(link_wait, 8e3 * self.step_bytes / run.machines.bandwidth)
+        link_ms = self._estimate_link_ms(per_rank)
         rows = [
             {
                 "stages": stages,
                 "compute": compute,
                 "codec": codec,
                 "waiting": waiting,
-                "wire": wire if run.busy_s else round(link_wait, 2),
+                "wire": wire if run.busy_s else round(link_ms, 2),
                 "other": round(max(0, total - compute - codec - waiting), 2),
             }
             for stages, compute, codec, waiting, wire, total in times
         ]
         self.write({"step": step, "ranks": rows})
+
+    def record_depth(self, step: int, depth: int) -> None:
+        """Record how many micro-batches the stages run ahead in the steps after this one."""
+        self._latency_ms = self._estimate_latency_ms(depth)
+        self.write({"step": step, "ahead": depth})
+
+    def _estimate_latency_ms(self, depth: int | None) -> float:
+        latency_s = self._run.machines.latency
+        return estimate_latency_ms(self._run.config, latency_s, depth) if latency_s else 0.0
+
+    def _estimate_link_ms(self, per_rank: Sequence[Mapping[str, float]]) -> float:
+        """Return a step's time on real links, as the summary estimates it for the whole run."""
+        config = self._run.config
+        bandwidth = self._run.machines.bandwidth
+        sending_ms = math.inf
+        if bandwidth:
+            sending_ms = 8e3 * config.pipelines * self.step_bytes / bandwidth
+        return estimate_link_time(per_rank, config, self._sizes, self._latency_ms, sending_ms)
 
     def write(self, record: dict[str, Any]) -> None:
         if self._writer is not None:

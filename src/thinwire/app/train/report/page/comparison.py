@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,7 +26,18 @@ _INCIDENTAL = ("out", "export_to", "push", "log", "trace", "json", "verbose", "a
 _LEADING = (
     *("model.path", "model.dtype", "data.path"),
     *("train.lr", "train.batch", "train.epochs", "train.steps", "lora.rank"),
+    *("machines", "parallel.data", "pipeline.stages", "parallel.tensor", "parallel.sync_every"),
+    *("plan.forward", "plan.backward", "plan.gradients"),
 )
+#: The rows of these settings have a word before the name, which alone would not be understood.
+_TITLES = {
+    "parallel.data": "replicas",
+    "pipeline.stages": "stages",
+    "plan.forward": "codec of activations",
+    "plan.backward": "codec of gradients",
+    "plan.gradients": "codec between replicas",
+}
+_UNKNOWN = "–"  # A run has yet to choose this value, which is no difference.
 _MAX_CHARACTERS, _SHOWN_CHARACTERS = 300, 24  # of a setting's value
 _COMPRESSED_BASE = (
     "A run has validated the base over compressed links; thinwire eval RUN --base is exact."
@@ -38,7 +50,7 @@ def compare_runs(runs: Sequence[dict[str, Any]]) -> ScoreTable:
     columns = []
     for number, run in enumerate(runs):
         run["differences"] = {name: values[number] for name, values in differences.items()}
-        facts = dict(run["differences"])
+        facts = {_format_title(name): value for name, value in run["differences"].items()}
         if any(other["continues"] for other in runs):
             facts["continues"] = run["continues"] or "–"
         if any(other["records"] for other in runs):
@@ -51,6 +63,10 @@ def compare_runs(runs: Sequence[dict[str, Any]]) -> ScoreTable:
     if any(map(_has_compressed_base, runs)):
         table = dataclasses.replace(table, notes=[*table.notes, _COMPRESSED_BASE])
     return table
+
+
+def _format_title(name: str) -> str:
+    return f"{_TITLES[name]} ({name})" if name in _TITLES else name
 
 
 def _read_base_scores(run: Mapping[str, Any]) -> dict[str, float]:
@@ -82,23 +98,32 @@ def _iter_differences(runs: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, 
         is_shown_as_parent = name == "lora.adapter"
         if name in _INCIDENTAL or name.startswith("checkpoint.") or is_shown_as_parent:
             continue
-        values = [settings.get(name, "none") for settings in used]  # A file leaves None out.
-        if len({*values}) == 1:
+        values = [settings[name] for settings in used]
+        if len({*values} - {_UNKNOWN}) <= 1:
             continue
         short = [*map(shorten_paths, values)]
         is_path = name.endswith(".path") or name == "data.validation"
         yield name, short if is_path and len({*short}) == len({*values}) else values
 
 
-def _list_used_values(run: Mapping[str, Any]) -> dict[str, str]:
+def _list_used_values(run: Mapping[str, Any]) -> collections.defaultdict[str, str]:
     """Return the settings of a run, with the steps and the epochs that follow from each other."""
     summary = run["summary"]
-    values = {**(run["options"] or {}), **run["settings"]}
+    options = run["options"] or {}
+    if summary or run["planned_steps"]:
+        values = {**options, **run["settings"], **run["layout"]}
+        missing = "none"  # A file leaves None out.
+    else:  # Until it has begun, the file of a run has defaults in place of its choices.
+        values = dict(options)
+        missing = _UNKNOWN
+    if "train.steps" in values:
+        # The setting of the epochs is then unused, and only a run that took all steps knows them.
+        is_whole = "epochs" in summary and summary["steps"] >= run["planned_steps"]
+        values["train.epochs"] = str(summary["epochs"]) if is_whole else _UNKNOWN
     if run["planned_steps"]:
         values["train.steps"] = str(run["planned_steps"])
-    if "train.steps" in run["settings"] and "epochs" in summary:
-        values["train.epochs"] = str(summary["epochs"])
-    return {name: _shorten_text(value) for name, value in values.items()}
+    texts = {name: _shorten_text(value) for name, value in values.items()}
+    return collections.defaultdict(lambda: missing, texts)
 
 
 def _shorten_text(value: str) -> str:

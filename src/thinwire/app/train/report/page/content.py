@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,18 +15,17 @@ from thinwire.app.runs import migration, stored_scores
 from thinwire.app.runs.metrics import replace_non_finite
 from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.migration.summaries import add_validation_digests
-from thinwire.app.runs.run_exports import find_run
+from thinwire.app.runs.run_exports import find_run, has_file
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.train.report.divergences import format_kl
 from thinwire.app.train.report.metric_names import is_share, read_scores
 from thinwire.app.train.report.page.history import PARSE_ERRORS, History, format_plan
-from thinwire.utils.console.bar import clock_text
+from thinwire.app.train.report.page.status import describe_status, has_ended_early, list_commands
+from thinwire.app.train.report.saving import sum_step_traffic
 from thinwire.utils.console.errors import ConfigError, blame
-from thinwire.utils.console.words import counted
 
 _DIRECTIONS = {"forward": "{0} → {1}, activations", "backward": "{1} → {0}, gradients"}
-_SUFFIX_LABELS = {"_before": " before training", "": "", "_codec": ", compressed links"}
 #: A run that continues an adapter has these from it, unless they are typed.
 _OF_ADAPTER = ("lora.", "model.path", "model.kind", "model.commit", "model.revision")
 _OF_ADAPTER_DATA = ("data.classes", "data.chat_template", "data.system", "data.thinking")
@@ -35,52 +34,69 @@ _OF_ADAPTER_DATA = ("data.classes", "data.chat_template", "data.system", "data.t
 class Runs:
     """A list of run folders; any other folder stands for the runs inside it.
 
+    Args:
+        folders: The folders that the user has named.
+        may_be_absent: Whether their runs may still come, or have been moved, as under ``watch``.
+
     Attributes:
-        skipped: Why folders inside those, or scores, were left out at the last reading.
+        skipped: Why folders, or scores, were left out at the last reading.
     """
 
-    def __init__(self, folders: Sequence[Path]) -> None:
+    def __init__(self, folders: Sequence[Path], may_be_absent: bool = False) -> None:
         self._folders = [*map(find_run, folders)]
+        self._may_be_absent = may_be_absent
         self._histories: dict[Path, History] = {}
         self.skipped: list[str] = []
 
     def read_all(self) -> list[dict[str, Any]]:
-        """Return each run as it stands now, the oldest first. Raises ConfigError."""
+        """Return each readable run as it stands now, the oldest first.
+
+        Raises:
+            ConfigError: Unless runs may be absent, a folder has none, or none is readable.
+        """
         self.skipped = []
         runs = (run for parent in self._folders for run in self._find_runs(parent))
-        folders = [*dict.fromkeys(run.absolute() for run in runs)]
-        common = os.path.commonpath([folder.parent for folder in folders])
-        pages: list[dict[str, Any]] = [
-            self._read_run(folder) | {"name": str(folder.relative_to(common))} for folder in folders
-        ]
-        pages.sort(key=lambda page: page["started"])
-        add_validation_digests([page["summary"] for page in pages])
-        for page in pages:
+        pages = {}
+        errors = []
+        for folder in dict.fromkeys(run.absolute() for run in runs):
+            try:
+                pages[folder] = self._read_run(folder)
+            except ConfigError as error:
+                errors.append(error)
+        if not (pages or self._may_be_absent):
+            raise errors[0]
+        self.skipped += map(str, errors)
+
+        for folder, page in pages.items():
+            common = os.path.commonpath([other.parent for other in pages])
+            page["name"] = str(folder.relative_to(common))
             if not page.pop("has_intact_scores"):
                 self.skipped.append(f"damaged lines of {page['name']}/{stored_scores.SCORES}")
-        return pages
+        ordered = sorted(pages.values(), key=lambda page: page["started"])
+        add_validation_digests([page["summary"] for page in ordered])
+        return ordered
 
     def _find_runs(self, folder: Path) -> list[Path]:
-        """Return the run in ``folder``, or else the readable runs in its subfolders."""
-        if (folder / CONFIG_FILE).is_file():
+        """Return the run in ``folder``, or else the runs in its subfolders."""
+        if has_file(folder, CONFIG_FILE):
             return _expand_compared_runs(folder)
+        children = []
+        with contextlib.suppress(OSError):  # It may be moved at this moment.
+            children = sorted(filter(os.path.isdir, folder.glob("[!.]*")))
         runs = []
-        for child in sorted(filter(os.path.isdir, folder.glob("[!.]*"))):
-            if not _is_run(child):
+        for child in children:
+            if _is_run(child):
+                runs += _expand_compared_runs(child)
+            else:
                 self.skipped.append(f"{child} is no run")
-                continue
-            for run in _expand_compared_runs(child):
-                try:
-                    self._read_run(run.absolute())
-                except ConfigError as error:
-                    self.skipped.append(str(error))
-                else:
-                    runs.append(run)
-        if not runs:
+        if runs:
+            return runs
+        if not self._may_be_absent or os.path.isfile(folder):  # noqa: PTH113  The name may be long.
             raise ConfigError(
                 f"{folder} is no run folder: it has no config.toml, and no readable run inside"
             )
-        return runs
+        self.skipped.append(f"{folder} has no run now; it is shown as soon as it has one")
+        return []
 
     def _read_run(self, folder: Path) -> dict[str, Any]:
         if folder not in self._histories or self._histories[folder].is_rewritten:
@@ -120,6 +136,7 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
     run_info = RunInfo.read(folder, is_strict=False) if (folder / RUN_FILE).exists() else RunInfo()
     metrics = history.latest | summary
     settings = dict(_format_settings(migration.read_settings(folder)))
+    has_ended = not summary and has_ended_early(folder, history, run_info)
     plan = run_info.plan
     if settings.get("pipeline.stages") == "1":
         plan = {"gradients": plan.get("gradients")}
@@ -143,7 +160,9 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
         "options": _list_options(run_info),
         "scores": [*map(dataclasses.asdict, stored)],
         "has_intact_scores": is_intact,
-        "state": _describe_status(folder, history, run_info, summary),
+        "state": describe_status(folder, history, run_info, summary, has_ended),
+        "commands": list_commands(folder, summary, has_ended),
+        "layout": _describe_layout(settings, run_info),
         "val_loss": metrics.get("val_loss", metrics.get("val_loss_codec")),
         "headline": [*_headline_figures(metrics), *scores],
         "results": dict(_result_rows(summary)),
@@ -163,7 +182,9 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
         "width": history.width,
         "sent": history.sent,
         "validation": history.validation,
+        "is_validation_compressed": _is_validation_compressed(settings, history, summary),
         "times": history.times,
+        "link_ms": _get_estimated_link_ms(settings, summary),
         "kinds": [[kind["kind"], *_format_traffic(kind)] for kind in kinds],
         "links": [*_link_rows(metrics, plan, settings.get("parallel.data", "1") != "1")],
         "events": sorted(event for event in events if event[1])[-200:],
@@ -234,37 +255,57 @@ def _format_settings(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             yield name, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _describe_status(
-    folder: Path, history: History, run_info: RunInfo, summary: Mapping[str, Any]
-) -> str:
-    if "script" in summary:
-        return f"complete: {' '.join(summary['script'])} in {clock_text(summary['train_s'])}"
-    if summary:
-        steps = summary["steps"]
-        best = summary.get("best_step")
-        how = "stopped early" if steps < summary.get("planned_steps", 0) else "complete"
-        suffix = f"; the model is that of step {best:,}" if best and best != steps else ""
-        return f"{how}: {counted(steps, 'step')} in {clock_text(summary['train_s'])}{suffix}"
-    if not history.points and run_info.compensated:
-        return f"trained with {run_info.compensated} in another folder, and compensated"
-    if not history.points:
-        return "no step is recorded here yet; of several machines, the first keeps the records"
-    step, seconds, _ = history.points[-1]
-    steps = run_info.steps
-    where = f"step {step:,} of {steps or step:,}"
-    if history.latest.get("stopped"):
-        return f"stopped at {where}"
-    idle = time.time() - (folder / "metrics.jsonl").stat().st_mtime
-    if idle > 30 + 10 * seconds / step:
-        return f"{where}; no step for {clock_text(idle)}"
-    return f"{where}, {clock_text(max(0, (steps or step) - step) * seconds / step)} left"
+def _describe_layout(settings: Mapping[str, str], run_info: RunInfo) -> dict[str, str]:
+    """Return the machines, replicas, stages and codecs of a run, by the names of their settings.
+
+    A codec is "none" if the run has no link for it.
+    """
+    hosts = {rank["host"] for rank in run_info.machines.get("ranks", ())}
+    layout = {"machines": settings.get("machines", str(len(hosts) or 1))}  # torchrun sets none.
+    for name in ("parallel.data", "pipeline.stages", "parallel.tensor"):
+        layout[name] = settings.get(name, "1")
+    counts = {"forward": "pipeline.stages", "backward": "pipeline.stages"}
+    for direction, count in (counts | {"gradients": "parallel.data"}).items():
+        codec = settings.get(f"plan.{direction}", "none")
+        if direction in settings.get("plan.auto", "").split():  # It is chosen during the run.
+            codec = run_info.plan.get(direction, codec)
+        layout[f"plan.{direction}"] = "none" if layout[count] == "1" else codec
+    return layout
+
+
+def _is_validation_compressed(
+    settings: Mapping[str, str], history: History, summary: Mapping[str, Any]
+) -> bool:
+    """Return whether any validation in a run's charts was taken over compressed links."""
+    has_codec = settings.get("plan.forward") not in ("raw", "off") or "plan.edges" in settings
+    has_stages = settings.get("pipeline.stages", "1") != "1"
+    if not (has_stages and has_codec) and settings.get("parallel.tensor", "1") == "1":
+        return False
+    if any(step != summary.get("steps") for step, _ in history.validation):
+        return True
+    # The last validation may have had other links than the training.
+    last = summary.get("validation", {})
+    return bool(last.get("passes") == 2 or last.get("links") == "compressed")
+
+
+def _get_estimated_link_ms(settings: Mapping[str, str], summary: Mapping[str, Any]) -> float | None:
+    """Return a complete run's time on real links, or None if the chart has measured times.
+
+    This estimate knows all steps and replicas, so it replaces those that were made on the way.
+    """
+    is_emulated = settings.get("link.rate", "none") != "none"
+    link_ms: float | None = None if is_emulated else summary.get("bound", {}).get("link_ms")
+    return link_ms
 
 
 def _headline_figures(metrics: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     traffic = metrics.get("traffic")
     if traffic and traffic["sent_bytes"]:
-        sent, _, ratio = _format_traffic(traffic)
-        yield (ratio, f"fewer bytes; {sent} sent") if ratio else (sent, "sent")
+        sent, _, ratio = _format_traffic(sum_step_traffic(traffic))
+        if ratio:
+            yield ratio, f"fewer bytes in training steps, which sent {sent}"
+        else:
+            yield _format_bytes(traffic["sent_bytes"]), "sent in all"
     for name, label in (("val_loss", "validation loss"), ("loss", "training loss")):
         if metrics.get(name) is not None:
             before = metrics.get(f"{name}_before")
@@ -284,8 +325,7 @@ def _result_rows(summary: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for split, title in (("val", "validation"), ("test", "test"), ("train", "last training")):
         for score in read_scores(summary, split):
             form = "{:.4f}" if score == "loss" else "{:.2%}" if is_share(score) else "{:.4g}"
-            for suffix, how in _SUFFIX_LABELS.items():
-                value = summary.get(f"{split}_{score}{suffix}")
+            for how, value in _label_values(summary, split, score).items():
                 if value is not None:
                     yield f"{title} {score}{how}", form.format(value)
     if links := summary.get("link_divergence"):
@@ -298,6 +338,17 @@ def _result_rows(summary: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for name in ("steps", "best_step", "epochs", "parameters"):
         if name in summary:
             yield name.replace("_", " "), f"{summary[name]:,}"
+
+
+def _label_values(summary: Mapping[str, Any], split: str, score: str) -> dict[str, float | None]:
+    """Return the values of a score by the words that say how each was taken."""
+    name = f"{split}_{score}"
+    values = {" before training": summary.get(f"{name}_before"), "": summary[name]}
+    # After a pass over exact links, the summary only repeats the score under the codec's name.
+    is_compressed = split == "val" and summary["validation"]["links"] == "compressed"
+    if is_compressed or summary.get(f"{name}_codec") != summary[name]:
+        values[", compressed links"] = summary.get(f"{name}_codec")
+    return values
 
 
 def _format_traffic(traffic: Mapping[str, Any]) -> tuple[str, str, str]:

@@ -30,7 +30,7 @@ _JSON_FIELDS = (
 )
 _EXAMPLES = """examples:
   thinwire report runs/                              compares all runs, in runs/report.html
-  thinwire report runs/one                           writes report.html
+  thinwire report runs/one                           writes runs/one/report.html
   thinwire report runs/one runs/two --out both.html  compares two runs
 """
 _PAGE = """<!doctype html>
@@ -53,7 +53,8 @@ _FIRST_LINES = (
 def read_content(runs: Runs) -> dict[str, Any]:
     """Return all that a page shows, as JSON values. Raises ConfigError."""
     pages = runs.read_all()
-    return {"runs": pages, "table": dataclasses.asdict(compare_runs(pages))}
+    table = dataclasses.asdict(compare_runs(pages)) if pages else None
+    return {"runs": pages, "table": table, "skipped": runs.skipped}
 
 
 def render_page(content: dict[str, Any], live: bool = False) -> bytes:
@@ -122,6 +123,37 @@ def _write_page(content: dict[str, Any], out: Path) -> None:
         raise ConfigError(f"can't write {out}: {error.strerror}") from None
 
 
+def _write_into(content: dict[str, Any], folder: Path) -> Path:
+    """Write a page into a folder, beside the user's files, and return its path."""
+    page = choose_page_path(folder)
+    _write_page(content, page)
+    if page.name != REPORT:
+        print(describe_other_name(page), file=sys.stderr)
+    return page
+
+
+def _write_to_out(content: dict[str, Any], out: str) -> Path:
+    """Write a page to the file or the folder of ``--out``, and return its path."""
+    # Path would drop the slash that makes it a folder.
+    if os.path.isdir(out) or os.path.basename(out) in ("", "."):  # noqa: PTH112, PTH119
+        return _write_into(content, Path(out))
+    if _is_foreign(Path(out)):
+        raise ConfigError(f"--out {out} is there, and is no report of thinwire; name another file")
+    _write_page(content, Path(out))
+    return Path(out)
+
+
+def _write_beside_runs(content: dict[str, Any], folders: Sequence[Path]) -> Path:
+    """Write a page into the only folder that was named, or else into the working folder."""
+    if len(folders) == 1:
+        try:
+            return _write_into(content, find_run(folders[0]))
+        except ConfigError as error:  # It may be read-only, or another user's.
+            note = f"note: {error}, so the page goes into the working folder"
+            print(printable(note), file=sys.stderr)
+    return _write_into(content, Path())
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire report`` with these arguments, and return its exit code.
 
@@ -141,26 +173,20 @@ def run(arguments: Sequence[str]) -> int:
         "runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run, or a folder of runs"
     )
     parser.add_argument(
-        "-o", "--out", type=Path, help=f"default {REPORT}, in the folder of runs if one is named"
+        "-o", "--out", help=f"a file or a folder; default {REPORT}, in RUN if there is only one"
     )
     parser.add_json()
     options = parser.read(arguments)
     # With runs/*, the shell also names the page that an earlier report has written there.
     folders = [path for path in options.runs if not _is_page(path)] or options.runs
-    is_of_runs = len(folders) == 1 and folders[0].is_dir() and not _is_run(find_run(folders[0]))
-    is_named = options.out is not None and not options.out.is_dir()
-    home = folders[0] if is_of_runs else Path()
-    out = options.out if is_named else choose_page_path(options.out or home)
-    if _is_foreign(out):
-        raise ConfigError(f"--out {out} is there, and is no report of thinwire; name another file")
-    reader = Runs(folders)
-    content = read_content(reader)
-    _write_page(content, out)
+    content = read_content(Runs(folders))
+    if options.out is None:
+        out = _write_beside_runs(content, folders)
+    else:
+        out = _write_to_out(content, options.out)
     runs = content["runs"]
     table = ScoreTable(**content["table"])
-    if not is_named and out.name != REPORT:
-        print(describe_other_name(out), file=sys.stderr)
-    for reason in reader.skipped:
+    for reason in content["skipped"]:
         print(printable(f"left out: {reason}"), file=sys.stderr)
     if options.json:
         compared = [{name: run[name] for name in _JSON_FIELDS} for run in runs]

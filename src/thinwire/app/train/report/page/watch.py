@@ -8,6 +8,7 @@ import json
 import re
 import secrets
 import socket
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -20,6 +21,7 @@ from thinwire.app.train.report.page.report import read_content, render_page
 from thinwire.network import interfaces
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser, within
+from thinwire.utils.console.words import printable
 
 _EXAMPLES = """examples:
   thinwire watch runs/one                           prints the address to open
@@ -99,7 +101,10 @@ def run(arguments: Sequence[str]) -> int:
     )
     add("--port", type=within(0, 65535), help=f"default {_PORT}, or any if that is taken")
     options = parser.read(arguments)
-    with _bind_server(Runs(options.runs), options.host, options.port) as server:
+    runs = Runs(options.runs, may_be_absent=True)  # A new run takes a while to make its folder.
+    with _bind_server(runs, options.host, options.port) as server:
+        for reason in runs.skipped:
+            print(printable(f"left out: {reason}"), file=sys.stderr)
         host = options.host or "localhost"
         if host in ("0.0.0.0", "::"):
             host = interfaces.outward()
