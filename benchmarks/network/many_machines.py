@@ -122,7 +122,7 @@ def measure_size(count: int, replicas: int) -> Row:
         row["connections"] = count_connections(first)
         row["middle_connections"] = count_connections(hosts[count // 2])
         if replicas > 1:
-            wait_for(first, "copy <1 min old")
+            wait_for(first, "saved <1 min ago")
             lost = hosts.pop(count // 3)
             lost.started[-1].end()
             lost.started.clear()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.forks import done
-from thinwire.app.cli import main
+from thinwire.app.cli import main, plan_finetune
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.arrange import sites
 from thinwire.app.planning.arrange.candidates import OFF, Constraints, Layout
@@ -39,6 +39,33 @@ def best(*machines: Site, latency=0.005, work=WORK, plans=(*EXACT, *PLANS), **fi
     search = Search(work, found.replace_all(times=TIMES), plans, fixed=Constraints(**fixed))
     ways = search.find_candidates()
     return search.choose_simplest(ways), ways, found
+
+
+@pytest.mark.parametrize(
+    ("shares", "lacking", "expected"),
+    [
+        (
+            [8e9, 8e9],
+            0,
+            (
+                "the whole model, 8 GB, on each machine; "
+                "this computer has already downloaded the model"
+            ),
+        ),
+        (
+            [5e9, 3e9],
+            6e9,
+            (
+                "5 GB on desk and 3 GB on attic, of the model's 8 GB; the first machine fetches "
+                "more while it waits; this computer has already downloaded 2 GB"
+            ),
+        ),
+    ],
+)
+def test_a_plan_says_what_each_machine_downloads(shares, lacking, expected) -> None:
+    plan = {"model_bytes": 8e9, "machine_download_bytes": shares, "download_bytes": lacking}
+    plan["chosen"] = {"machines": ["desk", "attic"]}
+    assert plan_finetune._describe_download(plan) == expected
 
 
 def test_a_slow_link_between_equal_machines_is_compressed() -> None:

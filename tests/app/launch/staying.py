@@ -94,7 +94,7 @@ def test_one_line_serves_every_command_until_it_is_revoked(net, way):
     assert ask(one) == [200, answer]
     server.terminate()
     server.wait(30)
-    assert attic.shown.count(", for one (log") == one.shown.count("waiting for attic;") + 1 == 7
+    assert attic.shown.count(", for one (log") == one.shown.count("waiting for attic\n") + 1 == 7
     left = {path.name for path in (attic.folder / "thinwire-work/runs").iterdir()}
     assert left == {"run-joined", "dpo-joined", "failed-joined"}
 

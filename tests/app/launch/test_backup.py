@@ -204,8 +204,9 @@ def second(complete, tmp_path):
 
 
 @pytest.mark.long
-def test_both_screens_say_where_the_backup_is(complete):
-    assert f"backups of the adapter go to {socket.gethostname()}" in complete.screens[0]
+def test_the_log_and_the_second_screen_say_where_the_backup_is(complete):
+    log = (complete.run / "details.log").read_text()
+    assert f"backups of the adapter go to {socket.gethostname()}" in log
     assert "thinwire export runs/run-joined --to adapter" in complete.screens[1]
 
 

@@ -46,6 +46,18 @@ def test_a_long_wait_for_machines_is_mentioned_once(run):
     assert desk.lines == ["waiting for 2 more machines to join"]
 
 
+def test_a_paired_machine_is_said_to_be_starting_until_it_has_connected(run):
+    run.start({"machines": 3}, nodes=3)
+    run.coordinator.starting["badge"] = "attic"
+    desk = run.machine("desk")
+    run.wait()
+    awaited = desk.heard("status")[-1]["awaited"]
+    assert awaited == "attic is starting; waiting for 1 more machine to join"
+    run.machine("attic").says("badge", badge="badge")
+    run.wait()
+    assert desk.heard("status")[-1]["awaited"] == "waiting for 1 more machine to join"
+
+
 def test_machines_get_the_ranks_of_their_newest_checkpoints(run):
     run.start({"machines": 3}, nodes=3)
     run.machine("desk")

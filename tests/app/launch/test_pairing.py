@@ -334,6 +334,46 @@ def test_a_command_at_another_address_than_the_last_says_so_at_once(capsys):
         assert capsys.readouterr().err.count(f"type there: thinwire join {host} --stay") == count
 
 
+@pytest.mark.parametrize(("nodes", "is_shown"), [(2, False), (3, True)])
+def test_the_key_is_shown_only_if_the_pairs_are_too_few(nodes, is_shown, capsys):
+    pair()
+    invitation = reception.Invitation(Key(), "", {"listen": "1"})
+    with sockets.listening("127.0.0.1", [0]) as listener:
+        request = opening.StartRequest(nodes)
+        ours = opening.Opening(request, pairs.list_pairs(), listener, MeetingPoint("127.0.0.1"))
+        withheld = opening.print_awaited(ours, invitation)
+    assert (invitation.key.text in capsys.readouterr().err) == is_shown
+    assert (invitation.key.text in withheld) != is_shown
+
+
+@pytest.mark.timeout(20)
+@pytest.mark.parametrize(
+    ("missing", "changes", "count"), [(0, None, 0), (1, None, 1), (1, {}, 0), (1, {"busy": "x"}, 1)]
+)
+def test_the_key_is_offered_once_if_a_machine_is_missing_and_is_not_starting(
+    missing, changes, count, monkeypatch, capsys
+):
+    monkeypatch.setattr(reception, "_WATCH_S", 0.01)
+    secret, _ = pair()
+
+    async def command():
+        listener = sockets.listening("127.0.0.1", [0])
+        invitation = reception.Invitation(Key(), "", {"listen": "1"})
+        desk = reception.Reception(invitation, pairs.list_staying(), key_offer="THE KEY")
+        lacking = [0]
+        desk.open(TLSServer(listener, invitation.key, print), lambda: lacking[0])
+        if changes is not None:
+            question = dataclasses.replace(ATTIC, **changes)
+            await exchange.ask(listener.getsockname(), secret, question, "")
+        monkeypatch.setattr(reception, "_OVERDUE_S", 0.02)
+        await asyncio.sleep(0.02)
+        lacking[0] = missing
+        await asyncio.sleep(0.15)
+
+    sockets.run(command())
+    assert capsys.readouterr().err.count("THE KEY") == count
+
+
 def hold_port(port):
     """Be a command that has a port, a run folder and the attic."""
     command = running.Command("finetune runs/one", port, os.path.realpath("one"), ["attic"])

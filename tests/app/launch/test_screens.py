@@ -43,6 +43,7 @@ VARYING = {
     r"(?m)^note: (with \d+ micro|started on).*(\n  .*)*\n": "",
     r"(?<=warm\n)\S*\n": "TOKEN\n",
     r"(this machine keeps) [^:]*:": r"\1 …",  # Its sizes decide where the row breaks.
+    r"(?m)^training takes about .* on 2 machines;\s+one\s.*(\n  .*)*": "training takes about …",
     r"(?m)^traffic: .*(\n  .*)*": "traffic: …",
     r"(?m)^\[\d+:\d\d\]": "[CLOCK]",
     r"(?m)^(model +base in) \w+": r"\1 DTYPE",

@@ -347,6 +347,7 @@ def test_a_yes_during_the_first_run_lets_a_later_command_without_a_terminal_use_
         assert first.wait(60) == 130
         with pairing.type_on(tmp_path, "office", *words, "--steps=2") as later:
             assert later.wait(200) == 0
+            assert key not in later.err.read_text()
 
 
 def wake(port, attic):

@@ -116,6 +116,24 @@ def test_a_run_says_where_its_blocks_are_and_what_the_alternatives_would_take() 
     assert "the slowest link has 5.0 Mbit/s" in said
 
 
+@pytest.mark.parametrize("fixed", [Constraints(starter=True), Constraints(starter=True, ranks=2)])
+def test_a_run_says_how_long_it_takes_beside_one_machine(fixed: Constraints) -> None:
+    search = Search(WORK, network(SLOW, FAST), EXACT, fixed=fixed._replace(uses_all=True))
+    best = replace(PIPELINE, step=30, seconds=300)
+    # One machine takes 4 * (3 + 8 * 30 + 5) seconds for each of ten steps.
+    assert report.describe_time(search, best, is_new=True) == (
+        "training takes about 5 min (30 s a step) on 2 machines; "
+        "one machine would take 2.76 h (16.5 min a step)"
+    )
+
+
+def test_a_run_says_that_one_machine_is_too_small() -> None:
+    search = Search(WORK, network(FAST, SLOW).replace_all(memory=1), EXACT)
+    assert report.describe_time(search, replace(PIPELINE, step=30), is_new=False) == (
+        "training takes about 30 s a step on 2 machines; one machine alone lacks the memory for it"
+    )
+
+
 @pytest.mark.parametrize(
     ("fixed", "best", "end"),
     [

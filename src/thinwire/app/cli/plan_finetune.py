@@ -274,6 +274,27 @@ def _describe_loading(plan: Document) -> Iterator[str]:
         yield line if plan["loading_seconds"] > _LONG_LOADING_S else Detail(line)
 
 
+def _describe_download(plan: Document) -> str:
+    """Say how much of a model on the hub each machine needs, and how much is here already."""
+    size = plan["model_bytes"]
+    shares = plan["machine_download_bytes"]
+    machines = plan["chosen"]["machines"]
+    if {*shares} == {size}:
+        text = f"the whole model, {bytes_text(size)}"
+        if len(machines) > 1:
+            text += ", on each machine"
+    else:
+        parts = [f"{bytes_text(n)} on {name}" for name, n in zip(machines, shares, strict=True)]
+        text = f"{listed(parts)}, of the model's {bytes_text(size)}"
+        if len(machines) > 1 and shares[0] < size:
+            text += "; the first machine fetches more while it waits"
+    lacking = plan["download_bytes"]
+    if lacking < size:
+        cached = bytes_text(size - lacking) if lacking else "the model"
+        text += f"; this computer has already downloaded {cached}"
+    return text
+
+
 def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[str]:
     """Say what is downloaded or sent before the first step, and what the disk has to hold."""
     from thinwire.app.planning.arrange.report import format_duration
@@ -293,16 +314,10 @@ def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[st
     elif size is None:
         line = "download: the hub has not told the size of the model's files"
     else:
-        line = f"download: the model's files have {bytes_text(size)}"
+        line = f"download: {_describe_download(plan)}"
         shares = plan["machine_download_bytes"]
-        if shares != [size]:
-            pairs = zip([first, *others], shares, strict=True)
-            line += f", of which {listed([f'{name} needs {bytes_text(n)}' for name, n in pairs])}"
         if others and max(shares[1:]) < size:
-            line += " with these cuts; the first also fetches whole files while it waits"
             where = f" ({bytes_text(max(shares[1:]))} if it joins)"
-        if plan["download_bytes"] < size:
-            line += f"; this computer has {bytes_text(size - plan['download_bytes'])} of them"
     is_here = not others and (Path(model).is_dir() or plan["download_bytes"] == 0)
     yield Detail(line) if is_here else line
     parts = [f"{bytes_text(plan['checkpoint_bytes'])} for checkpoints and the result"]

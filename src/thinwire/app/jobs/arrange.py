@@ -151,7 +151,7 @@ def search_arrangement(
         build_search = functools.partial(build_search, sites=nf4_sites)
         in_nf4 = _find_best(build_search, nf4_fit, request)[0] if nf4_fit else None
         ways = [best] if request.again else search.add_other_starts(candidates)
-        notes = _list_faster_ways(Way(fit, search, best), ways, in_nf4)
+        notes = _list_notes(Way(fit, search, best), ways, in_nf4, is_new=not request.again)
         decision = _decide(request, recipe.apply_accumulation(config), search, candidates, best)
     weights = _describe_dtype(config, preferred, fit, sites)
     lines = report.explain_choices(search, candidates, best, weights)
@@ -235,10 +235,13 @@ def _find_best(
     return Way(fit, search, search.choose_simplest(alike or candidates)), candidates, recipe
 
 
-def _list_faster_ways(chosen: Way, ways: list[Candidate], in_nf4: Way | None) -> list[str]:
-    """Return notes on the choices of the user that would make a new run much faster."""
+def _list_notes(chosen: Way, ways: list[Candidate], in_nf4: Way | None, is_new: bool) -> list[str]:
+    """Return the run's time, and the choices of the user that would make a new run much faster."""
     fit, search, best = chosen
-    notes = [report.faster_first_host_note(search, ways, best)]
+    notes: list[str | None] = []
+    if len(search.sites.sites) > 1:  # A single device has not been timed.
+        notes.append(report.describe_time(search, best, is_new))
+    notes.append(report.faster_first_host_note(search, ways, best))
     if in_nf4:
         notes.append(report.faster_nf4_note(best, in_nf4.best, fit.config.model.dtype))
     return [note for note in notes if note]

@@ -46,7 +46,7 @@ from thinwire.app.launch.local import processes
 from thinwire.app.launch.local.scratch import scratch_folder
 from thinwire.app.launch.pairing import pairs
 from thinwire.app.launch.pairing.reception import Invitation, Reception
-from thinwire.app.launch.protocol.conversation import read_clock
+from thinwire.app.launch.protocol.conversation import SILENT_S, read_clock
 from thinwire.app.launch.script import checks, entry_point
 from thinwire.app.launch.transfer import inputs, prefetch
 from thinwire.app.planning.arrange.rearranging import Rearranging, add_resume, make_home
@@ -133,14 +133,14 @@ def _coordinate(
         config = setup.offer.config
         if setup.folder is not None:  # A new run may have got its name only now.
             update_record(**describe_command(request, setup.folder))
-        for line in inputs.describe_sent_files(setup.offer.sources):
+        for line in inputs.describe_sent_files(setup.offer.sources, request.resume is None):
             notify(line)
         # Only a machine that trains a run gets all of its data.
         run_id = setup.offer.run if setup.folder else None
         title = _format_title(request, setup)
         meeting = opening.describe_meeting()
         invitation = Invitation(key, title, meeting, opening.point.typed, run_id or "")
-        print_awaited(opening, invitation, has_kernels or bool(list_code(setup.offer)))
+        key_offer = print_awaited(opening, invitation, has_kernels or bool(list_code(setup.offer)))
         if config.parallel.elastic:
             notify("training is elastic: replicas may leave and join, and the others go on")
         desk = Reception(
@@ -148,6 +148,7 @@ def _coordinate(
             opening.invited,
             lambda names: update_record(pairs=names),
             may_ask=not request.reads_stdin,
+            key_offer=key_offer,
         )
         request.last.invited = desk.invited
         code, coordinator = _run_coordinator(setup, request, opening, key, desk, download)
@@ -254,20 +255,21 @@ def _run_coordinator(
     _, _, listener, point = opening
     host, port, *_ = listener.getsockname()
     address = "127.0.0.1" if host in ("::", "0.0.0.0") else host, port
-    bug_report = BugReport(setup.folder or request.resume)
+    folder = setup.folder or request.resume
+    bug_report = BugReport(folder)
     coordinators = []  # It has to be made inside the event loop.
 
     async def serve() -> int:
         assert request.scratch is not None
-        folder = setup.folder or request.resume or Path()
-        agent = Joiner(Environment(), address, key, {}, request.scratch, folder)
+        agent = Joiner(Environment(), address, key, {}, request.scratch, folder or Path())
         agent.bug_report = bug_report
         coordinator = Coordinator(setup.offer.config, agent, lambda run: make_policy(run, setup))
         coordinators.append(coordinator)
         request.last.roster = coordinator.roster
         server = coordinator.listen(listener, key)
         coordinator.revoked = desk.revoked
-        desk.open(server, lambda: len(coordinator.roster.machines) < setup.nodes)
+        coordinator.starting = desk.starting
+        desk.open(server, lambda: _count_missing(coordinator, setup.nodes))
         if request.via:
             agent.relay = point.host, point.port
             report = _make_relay_reporter(point)
@@ -281,7 +283,17 @@ def _run_coordinator(
 
     logging = contextlib.nullcontext() if setup.folder is None else log_to_folder(setup.folder)
     with logging, bug_report.catch_bugs():
-        return sockets.run(serve()), coordinators[0]
+        code = sockets.run(serve())
+    # This moves the lines that the first rank has not.
+    with contextlib.nullcontext() if folder is None else log_details(folder):
+        return code, coordinators[0]
+
+
+def _count_missing(run: Coordinator, nodes: int) -> int:
+    """Return how many machines a run that begins with ``nodes`` lacks, or does not hear."""
+    links = [machine.link for machine in run.roster.machines]
+    present = sum(not link.ended and link.silent <= SILENT_S for link in links)
+    return (run.roster.size if run.attempts else nodes) - present
 
 
 def make_policy(run: Coordinator, setup: Setup) -> Policy:

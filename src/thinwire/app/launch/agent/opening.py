@@ -44,7 +44,7 @@ from thinwire.network import interfaces
 from thinwire.network.tls import sockets
 from thinwire.network.tls.key import Key
 from thinwire.utils import running
-from thinwire.utils.console.screen import notify
+from thinwire.utils.console.screen import is_verbose, notify
 from thinwire.utils.console.words import counted, listed
 
 if TYPE_CHECKING:
@@ -280,8 +280,11 @@ def _explain_taken_port(host: str, ports: Sequence[int], error: OSError) -> str:
     return f"{line}; {advice}"
 
 
-def print_awaited(opening: Opening, invitation: Invitation, has_code: bool = False) -> None:
-    """Name the paired machines, and show the line for others and what may keep them away."""
+def print_awaited(opening: Opening, invitation: Invitation, has_code: bool = False) -> str:
+    """Name the paired machines, and show the line for others and what may keep them away.
+
+    If the pairs suffice, return the message with that line instead of showing it, and else "".
+    """
     request, invited, _, point = opening
     coming = [pair.name for pair in invited if invitation.is_dialled_by(pair)]
     for pair in invited:
@@ -301,11 +304,15 @@ def print_awaited(opening: Opening, invitation: Invitation, has_code: bool = Fal
     if has_code:
         command += " --allow-code"
     missing = request.nodes - 1 - len(coming)
-    if coming and missing <= 0:
-        notify(f"waiting for {listed(coming)}; a machine that is not paired can type: {command}")
-        return
     if coming:
         notify(f"waiting for {listed(coming)}")
+    if coming and missing <= 0:
+        # This is no detail, since the run's log must not have the key.
+        offer = f"a machine that is not paired can type: {command}"
+        if not is_verbose():
+            return offer
+        notify(offer)
+        return ""
     others = counted(missing, "other machine") if missing else "others"
     notify(f"type on {others}: {command}")
     line = None if request.via else _reachability_warning(point, opening.port, request)
@@ -316,6 +323,7 @@ def print_awaited(opening: Opening, invitation: Invitation, has_code: bool = Fal
             f"note: if the address {point.host} changes, as that of a router may, the others have "
             "to join at the new one; a name from dynamic DNS avoids that, as does --via"
         )
+    return ""
 
 
 def _has_borrowed_address(request: StartRequest) -> bool:

@@ -20,6 +20,7 @@ from thinwire.app.launch.transfer.pace import TransferPace
 from thinwire.app.runs.checkpoint.checkpoint_part import DamagedError
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.network.tls.sockets import spawn
+from thinwire.utils.console.words import Detail
 from thinwire.utils.units import bytes_text
 
 #: A whole model may take hours to send at the end of a run, and the disk is somebody else's.
@@ -70,7 +71,7 @@ class BackupSender:
             self._announced = machine
             content = "adapter" if self._is_adapter else "weights"
             line = f"backups of the {content} go to {machine.host}"
-            self._run.agent.on_say(f"{line}, unless --checkpoint.copy-adapter is false")
+            self._run.environment.show(Detail(f"{line}, unless --checkpoint.copy-adapter is false"))
             LOG.info("%s", line)
 
     def start_early(self, step: int, shard_root: Path) -> None:

@@ -64,11 +64,11 @@ class CheckpointCollector:
     def format_copy_age(self) -> str:
         """Return the words on the copy's age that the machines show after their bar, if any."""
         if not self._makes_copies or not self._copies.step:
-            return "no copy yet" if self._copying else ""
+            return "not saved yet" if self._copying else ""
         minutes = int(self._run.environment.read_wall_clock() - self._copies.saved_at) // 60
         if minutes >= 120:
-            return f"copy {minutes // 60} h old"
-        return f"copy {minutes} min old" if minutes > 0 else "copy <1 min old"
+            return f"saved {minutes // 60} h ago"
+        return f"saved {minutes} min ago" if minutes > 0 else "saved <1 min ago"
 
     # During training.
 

@@ -149,6 +149,7 @@ class Coordinator:
         attempts: How often the policy has started a process group.
         exported_step: The step whose adapter has been exported since the last such start, or 0.
         revoked: The badges of the machines whose pairs have been revoked.
+        starting: The names of the paired machines that are about to connect, by their badges.
     """
 
     def __init__(
@@ -161,6 +162,7 @@ class Coordinator:
         self.attempts = 0
         self.exported_step = 0
         self.revoked: Collection[str] = ()
+        self.starting: dict[str, str] = {}
         self._attempt_numbers = itertools.count(1)
         self._links: dict[bytes, Link] = {}
         self._announced: set[tuple[Machine, str]] = set()
@@ -219,6 +221,8 @@ class Coordinator:
         """Serve until the run is over, and then send the exit code to all reachable machines."""
         while not isinstance(self.phase, Ended):
             await self._wait_for_tick()
+            for machine in self.roster.machines:
+                self.starting.pop(machine.badge, None)
             self._keep_reports()
             self._announce_stops()
             try:

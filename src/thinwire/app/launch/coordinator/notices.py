@@ -8,11 +8,12 @@ from thinwire.app.launch.coordinator.coordinator import Coordinator, Wait
 from thinwire.app.launch.coordinator.records import State
 from thinwire.app.launch.coordinator.roster import Roster
 from thinwire.app.launch.protocol.conversation import SILENT_S
-from thinwire.utils.console.words import Status, counted
+from thinwire.utils.console.words import Status, counted, listed
 
 
-def iter_waits(roster: Roster, nodes: int) -> Iterator[Wait]:
+def iter_waits(run: Coordinator, nodes: int) -> Iterator[Wait]:
     """Yield the waits of a run that has yet to begin with ``nodes`` machines, or else has 0."""
+    roster = run.roster
     machines = [machine for machine in roster.machines if machine.link.connection]
     for machine in machines:
         if machine.lack:
@@ -22,12 +23,23 @@ def iter_waits(roster: Roster, nodes: int) -> Iterator[Wait]:
             line = f"waiting for {machine.host} to check its files and its device"
             yield Wait(Status(line), sent, machine)
     if nodes > len(machines):
-        yield Wait(Status(f"waiting for {counted(nodes - len(machines), 'more machine')} to join"))
+        yield Wait(Status(format_absent(run, nodes - len(machines))))
     for machine in machines:
         if machine.is_working and not machine.attempt.ranks:
             line = f"waiting for the ranks on {machine.host} to start"
             yield Wait(Status(line), machine.attempt.number, machine)
     yield from _iter_rank_waits(roster)
+
+
+def format_absent(run: Coordinator, count: int) -> str:
+    """Say which of ``count`` absent machines are starting, and how many others have to join."""
+    starting = [*run.starting.values()][:count]
+    parts = []
+    if starting:
+        parts.append(f"{listed(starting)} {'is' if len(starting) == 1 else 'are'} starting")
+    if count > len(starting):
+        parts.append(f"waiting for {counted(count - len(starting), 'more machine')} to join")
+    return "; ".join(parts)
 
 
 def _iter_rank_waits(roster: Roster) -> Iterator[Wait]:

@@ -126,7 +126,7 @@ class StartPolicy(Policy):
         return machines[0] if is_over else None
 
     def iter_waits(self) -> Iterator[Wait]:
-        return notices.iter_waits(self.roster, 0 if self.run.attempts else self.setup.nodes)
+        return notices.iter_waits(self.run, 0 if self.run.attempts else self.setup.nodes)
 
     # Starting ranks.
 

@@ -188,7 +188,7 @@ class TrainingPolicy(AdmissionPolicy):
             awaited = shortage.awaited
             failure = shortage.failure
         elif absent and (is_paused or pause.elapsed_s > timeouts.first_deadline):
-            awaited = f"waiting for {counted(absent, 'more machine')} to join"
+            awaited = notices.format_absent(self.run, absent)
             failure = Failure(1, f"the other machines have not joined within {limit}")
         else:
             if isinstance(phase, Gathering):

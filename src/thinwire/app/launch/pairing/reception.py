@@ -29,6 +29,7 @@ from thinwire.utils.console.words import shell_line
 _RELAY_S = 2.0  # between two attempts to take a pair's place at the relay
 _WATCH_S = 1.0  # between two looks for revoked pairs
 _OVERDUE_S = 10.0  # A staying machine asks twice a second.
+_STARTING_S = 120.0  # for a machine that has the key to load torch; it may have been turned off
 _UNKNOWN_VERSION = "names no version; update thinwire there, and restart that command"
 
 
@@ -95,10 +96,14 @@ class Reception:
         invited: The pairs whose machines are told its key.
         on_hired: Is given the names of those that have come, whenever there is a further one.
         may_ask: Whether stdin is free for the question about a new pair.
+        key_offer: The message with the key for other machines, if it has not been shown. It is
+            shown once the command has lacked a machine for a while.
 
     Attributes:
         invited: These pairs, and those that have been made since.
         revoked: The badges of the revoked machines that know the key.
+        starting: The names of the machines that have just been told the key, by their badges.
+            The coordinator removes those that have connected.
     """
 
     def __init__(
@@ -107,13 +112,16 @@ class Reception:
         invited: Sequence[Pair],
         on_hired: Callable[[list[str]], object] = list,
         may_ask: bool = False,
+        key_offer: str = "",
     ) -> None:
         self.invited = [*invited]
         self.revoked: set[str] = set()
+        self.starting: dict[str, str] = {}
         self._invitation = invitation
         self._key = invitation.key
         self._on_hired = on_hired
         self._may_ask = may_ask
+        self._key_offer = key_offer
         self._asking = asyncio.Lock()  # An answer must belong to one question.
         self._hired: list[str] = []
         self._lines: dict[str, str] = {}  # the last one on each pair that has been heard of
@@ -123,29 +131,42 @@ class Reception:
             self._refusal, key=self._key.text, job=secrets.token_hex(8), title=invitation.title
         )
 
-    def open(self, server: TLSServer, is_waiting: Callable[[], bool] = lambda: True) -> None:
+    def open(self, server: TLSServer, count_missing: Callable[[], int] = lambda: 1) -> None:
         """Begin to answer the machines that come to this server, also through the relay.
 
-        ``is_waiting`` returns whether the command still lacks a machine.
+        ``count_missing`` returns how many machines the command lacks.
         """
         self._accept: Callable[[Socket], object] = server.accept
         server.serve_pair = self._serve_caller
         for pair in self.invited:
             spawn(listen_at_relay(pair, self._invitation.meeting, self._accept))
-        spawn(self._watch_pairs(is_waiting))
+        spawn(self._watch_pairs(count_missing))
+        if self._key_offer:
+            spawn(self._offer_key(count_missing))
 
-    async def _watch_pairs(self, is_waiting: Callable[[], bool]) -> None:
+    async def _watch_pairs(self, count_missing: Callable[[], int]) -> None:
         """Notice revoked pairs, and explain the absence of others, until the command ends."""
         overdue_at = time.monotonic() + _OVERDUE_S
         while True:
             await asyncio.sleep(_WATCH_S)
             revoked = pairs.list_revoked(self._key) if self.invited else []
             self.revoked.update(pairs.make_badge(pair_id, self._key) for pair_id in revoked)
-            for pair in self.invited if is_waiting() else ():
+            for pair in self.invited if count_missing() > 0 else ():
                 if pair.name not in self._hired and pairs.reload_pair(pair) is None:
                     self._say(pair, f"the pair with {pair.name} is revoked, so it does not come")
                 elif pair.id not in self._lines and time.monotonic() > overdue_at:
                     self._explain_absence(pair)
+
+    async def _offer_key(self, count_missing: Callable[[], int]) -> None:
+        """Show how another machine joins, once a paired one does not come or is lost."""
+        complete_at = time.monotonic()
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            if count_missing() <= len(self.starting):
+                complete_at = time.monotonic()
+            elif time.monotonic() > complete_at + _OVERDUE_S:
+                notify(self._key_offer)
+                return
 
     def _explain_absence(self, pair: Pair) -> None:
         # The command has named both of these causes when it began.
@@ -191,8 +212,19 @@ class Reception:
             self._let_in(pair)
         except ConfigError as error:
             return dataclasses.replace(self._refusal, refusal=str(error))
-        self._say(pair, self._find_obstacle(pair, question))
+        obstacle = self._find_obstacle(pair, question)
+        self._say(pair, obstacle)
+        self._note_starting(pair, not obstacle)
         return self._welcome
+
+    def _note_starting(self, pair: Pair, is_starting: bool) -> None:
+        """Note whether a machine loads its libraries now, in which time nothing is heard of it."""
+        badge = pairs.make_badge(pair.id, self._key)
+        if is_starting:
+            self.starting[badge] = pair.name
+            asyncio.get_running_loop().call_later(_STARTING_S, self.starting.pop, badge, None)
+        else:
+            self.starting.pop(badge, None)
 
     def _let_in(self, pair: Pair) -> None:
         """Note that a machine is told the key. Raises ConfigError."""
@@ -238,6 +270,7 @@ class Reception:
         pairs.save_pair(pair)
         self._let_in(pair)
         self._say(pair, "")
+        self._note_starting(pair, True)
         self.invited.append(pair)
         spawn(listen_at_relay(pair, self._invitation.meeting, self._accept))
         notify(

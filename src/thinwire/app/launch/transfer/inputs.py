@@ -32,7 +32,7 @@ from thinwire.app.tasks.base import Data
 from thinwire.utils import confinement
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import say_detail
-from thinwire.utils.console.words import counted, printable
+from thinwire.utils.console.words import Detail, counted, printable
 from thinwire.utils.digest_cache import CachedDigest
 from thinwire.utils.units import bytes_text
 
@@ -375,8 +375,11 @@ def offered_files(sources: Sequence[Source]) -> dict[str, Path]:
     }
 
 
-def describe_sent_files(sources: Sequence[Source]) -> Iterator[str]:
-    """Yield a line for each of code, data and model of which others may fetch something."""
+def describe_sent_files(sources: Sequence[Source], is_new: bool = True) -> Iterator[str]:
+    """Yield a line for each of code, data and model of which others may fetch something.
+
+    All are details except the code of a job that ``is_new``, which may have unexpected files.
+    """
     kinds: dict[str, dict[str, int]] = {"code": {}, "data": {}, "model": {}}
     for source in sources:
         if not source.is_sent or source.setting == KEPT_FILES:
@@ -398,7 +401,7 @@ def describe_sent_files(sources: Sequence[Source]) -> Iterator[str]:
         line = f"{kind} to send: {amount} ({printable(', '.join(names))})"
         if kind == "model" and any(source.by_stage for source in sources):
             line = f"model to send: each machine's part of {amount}"
-        yield line
+        yield line if kind == "code" and is_new else Detail(line)
 
 
 async def localize_inputs(

@@ -147,6 +147,29 @@ def explain_choices(
     return lines
 
 
+def describe_time(search: Search, best: Candidate, is_new: bool) -> str:
+    """Say how long training takes, and how long it would take on the first machine alone.
+
+    Of a run that has begun, only the time of a step is known.
+    """
+
+    def format_time(candidate: Candidate) -> str:
+        step = f"{format_duration(candidate.step)} a step"
+        return f"{format_duration(candidate.seconds)} ({step})" if is_new else step
+
+    line = f"training takes about {format_time(best)}"
+    machines = len(best.count_processes(search.sites))
+    if machines == 1:
+        return line
+    line += f" on {machines} machines"
+    # The user's settings may have kept a single machine out of the search.
+    single = search.constrain(machines=(0,), replicas=None, ranks=None, every=None, schedule=None)
+    candidates = single.find_candidates()
+    if not candidates:
+        return f"{line}; one machine alone lacks the memory for it"
+    return f"{line}; one machine would take {format_time(single.choose_simplest(candidates))}"
+
+
 def _describe_machines(search: Search) -> str:
     """Describe the memory and the speed of each device, and the slowest link."""
     sites = search.sites.sites

@@ -497,7 +497,7 @@ class Journal:
         if self.depth is None:  # later changes are small, and many
             say_detail(self._screen, f"from step {step + 1} stages run {depth} micro-batches ahead")
         self.depth = depth
-        self._timeline.write({"step": step, "ahead": depth})
+        self._timeline.record_depth(step, depth)
 
     def record_checkpoint(self, step: int, nbytes: int, seconds: float) -> None:
         """Record a checkpoint: its bytes on all ranks, and the seconds that it took."""
@@ -560,9 +560,8 @@ class Journal:
             loss=result.loss,
             per_s=(self.clock.processed - processed) / (self.clock.step_s - seconds),
             unit=self._unit,
-            sent=self._sent,
+            sent=self._sent * self._run.place.replicas,  # Each sends about as much as this one.
             left_s=(self._steps - step) * statistics.fmean(recent) / 1e3,
-            replicas=self._run.place.replicas,
             metrics=format_metrics(result.metrics),
             validation=next((x.loss for x in self.last_validation.values()), None),
         )

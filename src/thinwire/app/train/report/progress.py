@@ -22,8 +22,8 @@ _GAP = "  "
 class Progress:
     """The progress of a run after a step.
 
-    ``per_s`` is the throughput in ``unit``, such as tokens. ``sent`` counts all bytes on the links
-    of one of the ``replicas``. ``left_s`` estimates the seconds of the remaining steps.
+    ``per_s`` is the throughput in ``unit``, such as tokens. ``sent`` counts the bytes on all links.
+    ``left_s`` estimates the seconds of the remaining steps.
     ``metrics`` are those of the objective, each formatted with its name. A terminal shows the
     last ``validation`` loss here, which in a log has a line of its own.
     """
@@ -37,7 +37,6 @@ class Progress:
     unit: str
     sent: int
     left_s: float
-    replicas: int = 1
     metrics: Sequence[str] = ()
     validation: float | None = None
 
@@ -66,14 +65,13 @@ class Progress:
 
     def _format_fields(self) -> dict[str, str]:
         digits = 1 if self.per_s < 10 else 0  # Large models train slowly.
-        whose = " a replica" if self.replicas > 1 else ""
         return {
             "epoch": f"epoch {self.epoch}/{self.epochs}",
             "step": f"step {self.step}/{self.steps}",
             "loss": f"loss {self.loss:.4f}",
             **{metric: metric for metric in self.metrics},
             "speed": f"{self.per_s:,.{digits}f} {self.unit}/s",
-            "sent": f"{bytes_text(self.sent)} sent{whose}",
+            "sent": f"{bytes_text(self.sent)} sent",
             "left": f"{clock_text(self.left_s)} left",
         }
 
