@@ -15,7 +15,7 @@ import thinwire as tw
 from tests.models import todays
 from thinwire.models import lora
 from thinwire.models.generate import pieces
-from thinwire.models.generate.batches import answer_batch, group_prompts
+from thinwire.models.generate.batches import iter_answers
 
 FAMILIES = "qwen3", "qwen3.5", "gemma4", "gemma4-e4b", "gpt-oss", "nemotron-h", "glm"
 PIECE = 48  # Short prompts then have several pieces, and the windows of 64 end inside of one.
@@ -96,9 +96,10 @@ def test_any_order_of_requests_gets_the_tokens_of_transformers(family, has_adapt
         for event in ["turn", *events]:
             if event == "batch":
                 prompts = [system + draw_message(draw, 1, 12) for _ in range(4)]
-                answers = {}
-                for batch in group_prompts(prompts, [4 * TOKENS] * 4, 1000):
-                    answers |= answer_batch(generator, batch, lambda _, x: len(x) == TOKENS)
+                lengths = [4 * TOKENS] * 4
+                answers = dict(
+                    iter_answers(generator, prompts, lengths, lambda _, x: len(x) == TOKENS)
+                )
                 assert answers == {k: answer_from_scratch(model, x) for k, x in enumerate(prompts)}
                 continue
             if event == "other chat":

@@ -10,13 +10,15 @@ from torch.nn import functional
 
 import thinwire as tw
 from thinwire.app.tools.check.ranks import DEADLINE, together
-from thinwire.models.generate.batches import answer_batch, group_prompts
+from thinwire.models.generate.batches import answer_batch, group_prompts, iter_answers
 from thinwire.models.generate.messages import (
     Capacity,
+    Group,
     Opening,
     Piece,
     Prompts,
     Sampling,
+    Selection,
     decode_message,
     encode_message,
 )
@@ -229,9 +231,10 @@ def test_a_cache_of_an_unknown_kind_gets_its_prompt_in_one_pass():
     lengths = []
     stage = Stage(lambda x: lengths.append(x.shape[1]) or torch.zeros(*x.shape, 2))
     stage.new_cache = list
-    answers = answer_batch(tw.TextGenerator(stage), {0: [1] * 600, 1: [1] * 604}, lambda *_: True)
-    assert answers == {0: [0], 1: [0]}
-    assert lengths == [600, 1, 1, 1, 1]
+    prompts = [[1] * 600, [1] * 604]
+    answers = iter_answers(tw.TextGenerator(stage), prompts, [9, 9], lambda *_: True)
+    assert dict(answers) == {0: [0], 1: [0]}
+    assert lengths == [2, 600, 1, 1, 1, 1]  # The first pass measures the cache.
 
 
 @pytest.mark.long_except("1")
@@ -253,7 +256,7 @@ def test_a_stage_that_runs_out_of_memory_fails_one_text_and_halves_a_batch(faili
             with pytest.raises(torch.OutOfMemoryError, match=f"stage {failing} .* 5,000 tokens"):
                 ids(first, [1] * 5000, 1)
             prompts = {number: [0, number] for number in range(5)}
-            return answer_batch(first, prompts, lambda *_: True)
+            return dict(answer_batch(first, prompts, lambda *_: True, joins=False))
 
     assert together(work, 3)[0] == {number: [number + 3] for number in range(5)}
 
@@ -261,7 +264,7 @@ def test_a_stage_that_runs_out_of_memory_fails_one_text_and_halves_a_batch(faili
 def test_prompts_share_a_batch_while_their_answers_overlap_and_memory_lasts():
     prompts = [[1] * length for length in (30, 10, 12, 100, 20, 101, 102)]
     prompts.append([1] * 31 + [FIRST_ID])  # Its image would come after the shortest prompt.
-    batches = [[*batch] for batch in group_prompts(prompts, [10] * 8, max_positions=250)]
+    batches = [[*batch] for batch in group_prompts(prompts, [10] * 8, 250, joins=False)]
     assert batches == [[1, 2, 4, 0], [7], [3, 5], [6]]
 
 
@@ -271,6 +274,7 @@ def test_any_damage_of_a_message_is_taken_or_refused():
     states = torch.ones(1, 2, VOCABULARY)
     messages = [Opening(1, 2), Piece(2, True, inputs=states), Capacity(9, inputs=states)]
     messages += [Sampling(1.0, 0.5, 0, grammar="{}"), Prompts(3, [2, 0, 1])]
+    messages += [Group(2, 3), Selection([1, 0])]
     refused = 0
     for _ in range(500):
         worker = Worker(counting(1, 2), Sampling(0.0, 1.0, 0), None)
@@ -291,7 +295,7 @@ def test_any_damage_of_a_message_is_taken_or_refused():
     [
         (bytes(5), "5 bytes, less than a header"),
         (bytes([1]) + bytes(15), "another version: 1"),
-        (bytes([3, 2]) + bytes(14), "is damaged"),
+        (bytes([4, 2]) + bytes(14), "is damaged"),
     ],
 )
 def test_a_corrupt_reply_is_refused(reply, message):

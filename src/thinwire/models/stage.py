@@ -104,6 +104,8 @@ class ModelStage(nn.Module):
     widened_from: Internal[torch.dtype | None] = None
     #: Arguments that the model gets in the current pass, instead of those of the adapter.
     _arguments: Mapping[str, Any] = {}
+    #: The mask and the positions with which the current pass continues a cache of padded rows.
+    _padding: Mapping[str, Tensor] = {}
     #: Set by a run with images, which gives ``forward`` the tokens with their ids as ``image_ids``.
     images: Internal[StageImages | None] = None
     _image_ids: Tensor | None = None  # of the current pass
@@ -122,6 +124,7 @@ class ModelStage(nn.Module):
         hidden: bool = False,
         prefix_rows: Internal[int] = 0,
         image_ids: Internal[Tensor | None] = None,
+        padding: Internal[Mapping[str, Tensor] | None] = None,
     ) -> Any:
         """Run this stage.
 
@@ -164,6 +167,7 @@ class ModelStage(nn.Module):
             # The models that pack are strictly causal, so no valid position sees the padding.
             lengths = None if self.packs else devices.upload(lengths, inputs[0].device)
         if cache is not None:
+            self._padding = padding or {}
             with generating():
                 return run(inputs, lengths, cache)
         output = run(inputs, lengths, None)
@@ -342,6 +346,8 @@ class ModelStage(nn.Module):
     def whole(self, *inputs: Any, **named: Any) -> Any:
         """Call the ``forward`` of the original model class on this stage's modules."""
         named |= self._arguments
+        if named.get("use_cache"):  # A traced stage also runs without the cache, to learn shapes.
+            named |= self._padding
         if self.images is None or self._image_ids is None:
             return super().forward(*inputs, **named)
         with self.images.insert(self, self._image_ids, self._flat_texts, named) as arguments:

@@ -92,15 +92,18 @@ def test_logits_processors_apply(tmp_path: Path, stages: int) -> None:
     assert found == expected(model) != plain
 
 
-def test_each_prompt_of_a_batch_has_its_own_logits_processors(tmp_path: Path) -> None:
+@pytest.mark.parametrize("joins", [False, True])
+def test_each_prompt_of_a_batch_has_its_own_logits_processors(tmp_path: Path, joins) -> None:
     model = model_in(tmp_path)
     model.generation_config.update(repetition_penalty=3.0, eos_token_id=None)
     processor_for = generation_of(tmp_path, model).processor_for
     generator = tw.TextGenerator(tw.split(model, 1)[0], processor_for=processor_for)
-    prompts = {0: [7, 8], 1: [9, 9, 10, 11, 12], 2: [8, 7, 13]}
-    answers = answer_batch(generator, prompts, lambda number, tokens: len(tokens) == MOST)
+    prompts = {0: [7, 8], 1: [8, 7, 13], 2: [9, 9, 10, 11, 12] * 3}
+    limits = [2, MOST, MOST]
+    answers = dict(answer_batch(generator, prompts, lambda k, x: len(x) == limits[k], joins))
     for number, prompt in prompts.items():
-        text = model.generate(torch.tensor([prompt]), max_new_tokens=MOST, do_sample=False)
+        inputs = torch.tensor([prompt])
+        text = model.generate(inputs, max_new_tokens=limits[number], do_sample=False)
         assert answers[number] == text[0, len(prompt) :].tolist()
 
 

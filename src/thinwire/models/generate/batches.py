@@ -1,95 +1,160 @@
 """Answers many prompts of unequal lengths in few round trips.
 
-All rows of a batch are at the same position. A row whose prompt is longer than that takes its next
-token from the prompt, so neither padding nor masks are needed, and recurrent layers work too.
+Where the stages can join texts, the prompts are computed in groups of about equal lengths. All rows
+then answer together, and leave the batch when they end. For any other model, all rows of a batch
+are at the same position, which needs neither padding nor masks. Either way, a row that is still in
+its prompt takes its next token from there.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 import torch
+from torch import Tensor
 
 from thinwire.models.generate.generator import StageMemoryError, TextGenerator
 from thinwire.models.images.table import FIRST_ID
 
-_MAX_ROWS = 32
+_MAX_ROWS = 64
 _MAX_TOKENS = 1 << 20  # of an answer, as a logits processor is told; the caller ends it earlier
+#: The prompts of a group differ by at most so many tokens, each of which costs the batch a pass.
+_GROUP_SPREAD = 8
+#: Attention reads the padding too. So many positions take a small model as long as its weights.
+_MAX_PADDING = 1 << 14
+#: Rows leave once this share has ended, since the stages prepare their layers for each shape.
+_ENDED_SHARE = 1 / 8
 #: Gets the number of a prompt and the tokens of its answer so far, and returns whether it ends.
 IsDone = Callable[[int, list[int]], bool]
+#: The number of a prompt, and the tokens of its answer.
+Answer = tuple[int, list[int]]
+
+
+def iter_answers(
+    generator: TextGenerator,
+    prompts: Sequence[Sequence[int]],
+    lengths: Sequence[int],
+    is_done: IsDone,
+) -> Iterator[Answer]:
+    """Yield the answer to each prompt as soon as it ends. It has about ``lengths`` tokens."""
+    capacity = generator.agree_on_batches(joins=len(prompts) > 1)
+    for batch in group_prompts(prompts, lengths, capacity.batch_positions, capacity.joins):
+        yield from answer_batch(generator, batch, is_done, capacity.joins)
 
 
 def group_prompts(
-    prompts: Sequence[Sequence[int]], lengths: Sequence[int], max_positions: int
+    prompts: Sequence[Sequence[int]], lengths: Sequence[int], max_positions: int, joins: bool
 ) -> Iterator[dict[int, Sequence[int]]]:
-    """Yield the prompts that share a batch, by their numbers.
+    """Yield the prompts that share a batch, by their numbers and the shortest first.
 
     Args:
         prompts: The token ids of each prompt.
         lengths: How many tokens each answer may have.
         max_positions: How many tokens all rows of a batch may have.
+        joins: Whether the stages can join texts.
     """
     batch: list[int] = []
-    longest = 0
     for number in sorted(range(len(prompts)), key=lambda number: len(prompts[number])):
         prompt = prompts[number]
-        longest = max(longest, len(prompt) + lengths[number])
         if batch:
+            longest = len(prompt) + max(lengths[member] for member in (*batch, number))
             is_full = len(batch) >= min(_MAX_ROWS, max_positions // longest)
-            is_apart = len(prompt) - len(prompts[batch[-1]]) > lengths[batch[-1]]
+            gaps = [len(prompt) - len(prompts[member]) for member in batch]
+            is_apart = sum(gaps) > _MAX_PADDING if joins else gaps[-1] > lengths[batch[-1]]
             # Images are given to the stages with the first pass.
             has_late_image = max(prompt[len(prompts[batch[0]]) :], default=0) >= FIRST_ID
             if is_full or is_apart or has_late_image:
                 yield {member: prompts[member] for member in batch}
                 batch = []
-                longest = len(prompt) + lengths[number]
         batch.append(number)
     if batch:
         yield {member: prompts[member] for member in batch}
 
 
 def answer_batch(
-    generator: TextGenerator, prompts: Mapping[int, Sequence[int]], is_done: IsDone
-) -> dict[int, list[int]]:
-    """Return the answers to a batch of ``group_prompts``, by the prompts' numbers.
+    generator: TextGenerator, prompts: Mapping[int, Sequence[int]], is_done: IsDone, joins: bool
+) -> Iterator[Answer]:
+    """Yield the answers to a batch of ``group_prompts``.
 
-    A batch that runs out of memory is answered in halves.
+    If it runs out of memory, the rest is answered in halves.
     """
+    rest = dict(prompts)
     try:
-        return _answer_together(generator, prompts, is_done)
+        for number, answer in _answer_together(generator, prompts, is_done, joins):
+            del rest[number]
+            yield number, answer
     except StageMemoryError:
         if len(prompts) == 1:
             raise
-    entries = [*prompts.items()]
+    entries = [*rest.items()]
     middle = len(entries) // 2
-    answers = answer_batch(generator, dict(entries[:middle]), is_done)
-    return answers | answer_batch(generator, dict(entries[middle:]), is_done)
+    for half in filter(None, [entries[:middle], entries[middle:]]):
+        yield from answer_batch(generator, dict(half), is_done, joins)
 
 
 def _answer_together(
-    generator: TextGenerator, prompts: Mapping[int, Sequence[int]], is_done: IsDone
-) -> dict[int, list[int]]:
-    answers: dict[int, list[int]] = {number: [] for number in prompts}
-    unfinished = set(prompts)
-    position = min(map(len, prompts.values()))
-    texts = torch.tensor([prompt[:position] for prompt in prompts.values()])
+    generator: TextGenerator, prompts: Mapping[int, Sequence[int]], is_done: IsDone, joins: bool
+) -> Iterator[Answer]:
+    texts = {number: [*prompt] for number, prompt in prompts.items()}  # with their answers so far
+    shortest = min(map(len, texts.values()))
+    # A cache that has not had a token can't be joined.
+    joins = joins and len(texts) > 1 and shortest > 1
     generator.announce_prompts(prompts.values(), _MAX_TOKENS)
-    generator.open_texts(texts)
+    if joins:
+        positions, batch = _open_joined(generator, texts)
+    else:
+        positions = dict.fromkeys(texts, shortest)
+        batch = torch.tensor([text[:shortest] for text in texts.values()])
+        generator.open_texts(batch)
+    rows = [*texts]
+    unfinished = {*rows}
     while True:
-        tokens = generator.predict_tokens(texts).ids
-        for number, token in zip(prompts, tokens, strict=True):
-            if number in unfinished and position >= len(prompts[number]):
-                answers[number].append(token)
-                if is_done(number, answers[number]):
+        tokens = generator.predict_tokens(batch).ids
+        for number, token in zip(rows, tokens, strict=True):
+            if number in unfinished and positions[number] == len(texts[number]):
+                texts[number].append(token)
+                answer = texts[number][len(prompts[number]) :]
+                if is_done(number, answer):
                     unfinished.remove(number)
+                    yield number, answer
         if not unfinished:
-            return answers
+            return
+        if joins and len(unfinished) <= (1 - _ENDED_SHARE) * len(rows):
+            places = _list_kept_places(rows, unfinished)
+            generator.keep_rows(places)
+            rows = [rows[place] for place in places]
+            batch = batch[places]
         # While no row is answering, the batch goes straight to the end of the next prompt.
-        stop = max(position + 1, min(len(prompts[number]) for number in unfinished))
-        rows = [
-            # A row that has ended repeats its token, and nobody reads what follows.
-            [*prompt[position:stop], *[token] * (stop - max(position, len(prompt)))]
-            for prompt, token in zip(prompts.values(), tokens, strict=True)
-        ]
-        texts = torch.cat([texts, torch.tensor(rows)], 1)
-        position = stop
+        count = 1 if joins else min(len(texts[x]) - positions[x] for x in unfinished)
+        added = {x: texts[x][positions[x] : positions[x] + count] for x in unfinished}
+        # A row that has ended repeats its token, and nobody reads what follows.
+        columns = [added.get(number) or texts[number][-1:] * count for number in rows]
+        batch = torch.cat([batch, torch.tensor(columns)], 1)
+        positions = {number: positions[number] + count for number in unfinished}
+
+
+def _open_joined(
+    generator: TextGenerator, prompts: Mapping[int, list[int]]
+) -> tuple[dict[int, int], Tensor]:
+    """Compute most of each prompt, and return the batch whose last position is still to be passed.
+
+    It is returned after the number of each prompt's tokens that it has.
+    """
+    positions = {}
+    groups: dict[int, list[list[int]]] = {}
+    length = -_GROUP_SPREAD
+    for number, prompt in prompts.items():
+        if len(prompt) > length + _GROUP_SPREAD:
+            length = len(prompt)
+        positions[number] = length
+        groups.setdefault(length, []).append(prompt[: length - 1])
+    generator.join_texts([*map(torch.tensor, groups.values())])
+    texts = [prompt[: positions[number]] for number, prompt in prompts.items()]
+    return positions, torch.tensor([[0] * (length - len(text)) + text for text in texts])
+
+
+def _list_kept_places(rows: Sequence[int], unfinished: Collection[int]) -> list[int]:
+    """Return the places of the unfinished rows, of which the last ones fill the gaps."""
+    count = len(unfinished)
+    late = (place for place in range(count, len(rows)) if rows[place] in unfinished)
+    return [place if rows[place] in unfinished else next(late) for place in range(count)]

@@ -28,11 +28,14 @@ from thinwire.models.generate.messages import (
     Capacity,
     Close,
     Failure,
+    Group,
     Message,
     Opening,
+    Order,
     Piece,
     Prompts,
     Sampling,
+    Selection,
     Tokens,
     Variant,
 )
@@ -194,12 +197,13 @@ class TextGenerator:
     @internal
     def agree_on_context(self, most: int) -> int:
         """Return how many tokens of a text the free memory of all stages holds, up to ``most``."""
-        return self._ask_capacity(min(most, _MAX_COUNT)).context
+        return self._ask_capacity(min(most, _MAX_COUNT), joins=False).context
 
     @internal
-    def count_batch_positions(self) -> int:
-        """Return about how many tokens all rows of a batch may have, by the stages' free memory."""
-        return self._ask_capacity(0).batch_positions
+    def agree_on_batches(self, joins: bool) -> Capacity:
+        """Return how large a batch may be, and if that is asked, whether ``join_texts`` works."""
+        # Long RoPE would encode all rows by the position of the longest.
+        return self._ask_capacity(0, joins and not self._switches)
 
     def tokens(
         self,
@@ -320,6 +324,30 @@ class TextGenerator:
                 self._marks.add(shared)
 
     @internal
+    def join_texts(self, groups: Sequence[Tensor]) -> None:
+        """Compute groups of texts [rows, positions], the shortest first, and open them as a batch.
+
+        The tokens with which all begin are computed once. In the batch, the texts are padded on the
+        left, and each pass may add only one position.
+        """
+        beginnings = torch.cat([group[:, : groups[0].shape[1]] for group in groups])
+        shared = int((beginnings == beginnings[0]).all(0).cumprod(0).sum())
+        self.open_texts(groups[0][:1, : max(1, shared)])
+        self._send_pieces(groups[0][:1, :shared], wants_tokens=False)
+        for group in groups:
+            self._pass_on(Group(*group.shape))
+            self._opening = dataclasses.replace(self._opening, rows=len(group))
+            self._position = shared
+            self._send_pieces(group, wants_tokens=False)
+        self.keep_rows(range(sum(map(len, groups))))
+
+    @internal
+    def keep_rows(self, rows: Sequence[int]) -> None:
+        """Let only these rows of the joined texts go on, in this order."""
+        self._pass_on(Selection(rows))
+        self._opening = dataclasses.replace(self._opening, rows=len(rows))
+
+    @internal
     def predict_tokens(self, texts: Tensor, progress: Progress | None = None) -> Tokens:
         """Pass the positions that the open ``texts`` have gained, and return the next tokens.
 
@@ -330,21 +358,31 @@ class TextGenerator:
         if any(opening.length <= switch < length for switch in self._switches):
             # The cached keys have the earlier factors of RoPE.
             self.open_texts(texts)
+        busy_us = self._send_pieces(texts, wants_tokens=True, progress=progress)
+        replies = self._collect_replies()
+        if self._position < length:  # The caller has stopped the prompt.
+            return Tokens(busy_us)
+        if len(replies[-1].ids) != rows:
+            raise FrameError("the last stage has not sent a token for each of the texts")
+        return Tokens(busy_us + sum(reply.busy_us for reply in replies), replies[-1].ids)
+
+    def _send_pieces(
+        self, texts: Tensor, wants_tokens: bool, progress: Progress | None = None
+    ) -> int:
+        """Send the new positions of ``texts``; returns the ``busy_us`` of the replies so far."""
+        length = texts.shape[1]
         # Each stage and each link between two of them can work on a piece.
         max_underway = 2 * self._stage.num_stages - 1
         busy_us = 0
-        for stop in self._list_stops(length):
-            self._pass_on(self._cut_piece(texts, stop))
+        for stop in self._list_stops(length) if self._position < length else ():
+            is_final = wants_tokens and stop == length
+            self._pass_on(self._cut_piece(texts, stop, is_final))
             self._position = stop
-            if stop < length and self._count_underway() >= max_underway:
+            if not is_final and self._count_underway() >= max_underway:
                 busy_us += self._receive(Tokens).busy_us
-            if stop < length and progress is not None and not progress(stop):
-                self._collect_replies()
-                return Tokens(busy_us)
-        *earlier, last = self._collect_replies()
-        if len(last.ids) != rows:
-            raise FrameError("the last stage has not sent a token for each of the texts")
-        return Tokens(busy_us + sum(reply.busy_us for reply in [*earlier, last]), last.ids)
+            if not is_final and progress is not None and not progress(stop):
+                break
+        return busy_us
 
     def _choose_source(self, texts: Tensor) -> tuple[int, int]:
         """Return the number of the stored text to continue, and the positions that it shares."""
@@ -369,20 +407,20 @@ class TextGenerator:
             )
         return range(max(self._position + 1, opening.length), length + 1)
 
-    def _cut_piece(self, texts: Tensor, stop: int) -> Piece:
+    def _cut_piece(self, texts: Tensor, stop: int, wants_tokens: bool) -> Piece:
         inputs = texts[:, max(self._position, self._opening.shared) : stop]
         if self._images is not None:
             inputs = self._images.table.to_plain(inputs)
         return Piece(
             stop,
-            wants_tokens=stop == texts.shape[1],
+            wants_tokens=wants_tokens,
             is_marked=stop in self._marks,
             inputs=inputs if inputs.numel() else None,
         )
 
-    def _ask_capacity(self, context: int) -> Capacity:
+    def _ask_capacity(self, context: int, joins: bool) -> Capacity:
         sample = torch.zeros(1, SAMPLE_POSITIONS, dtype=torch.int64)
-        self._pass_on(Capacity(context, inputs=sample))
+        self._pass_on(Capacity(context, joins=joins, inputs=sample))
         reply = self._receive(Capacity)
         return dataclasses.replace(reply, context=min(reply.context, context))
 
@@ -416,7 +454,7 @@ class TextGenerator:
         """Let this stage handle a message, and send the result to the stage that needs it."""
         result = self._worker.handle(message)
         is_first = self._stage.stage_index == 0
-        has_reply = not isinstance(result, Variant | Sampling | Prompts | Close)
+        has_reply = not isinstance(result, Order)
         if not self._is_last:
             self._ring.send(result)
             if is_first and has_reply:

@@ -99,11 +99,13 @@ class Capacity:
     Attributes:
         context: The tokens of one text.
         batch_positions: The tokens of all rows of a batch.
+        joins: Whether all stages so far can join groups of texts.
         inputs: A few positions, with which a stage can try passes.
     """
 
     context: int
     batch_positions: int = _MAX_UINT32
+    joins: bool = False
     inputs: Tensor | None = None
 
 
@@ -145,17 +147,35 @@ class Prompts:
 
 
 @dataclasses.dataclass(frozen=True)
+class Group:
+    """Begins ``rows`` texts that continue the opened one, and that pieces bring to ``length``."""
+
+    rows: int
+    length: int
+
+
+@dataclasses.dataclass(frozen=True)
+class Selection:
+    """Joins the groups to one batch unless they are joined, and keeps the rows ``ids`` of it."""
+
+    ids: Sequence[int] = ()
+
+
+@dataclasses.dataclass(frozen=True)
 class Close:
     """Ends the generation on all stages."""
 
 
-Message = Opening | Piece | Tokens | Failure | Capacity | Variant | Sampling | Prompts | Close
+#: The messages to which the last stage does not reply.
+Order = Variant | Sampling | Prompts | Group | Selection | Close
+Message = Opening | Piece | Tokens | Failure | Capacity | Order
 
 
 class Kind(enum.IntEnum):
     """The number of each type of message. ``ROOM`` announces the size of the next one."""
 
     OPENING, PIECE, TOKENS, FAILURE, CAPACITY, VARIANT, SAMPLING, CLOSE, ROOM, PROMPTS = range(10)
+    GROUP, SELECTION = range(10, 12)
 
 
 #: The type of each kind, and the layout of its fields but ``ids``, ``inputs`` and ``grammar``.
@@ -164,10 +184,12 @@ _LAYOUTS: dict[Kind, tuple[type[Message], struct.Struct]] = {
     Kind.PIECE: (Piece, struct.Struct("<I??Q")),
     Kind.TOKENS: (Tokens, struct.Struct("<Q")),
     Kind.FAILURE: (Failure, struct.Struct("<I")),
-    Kind.CAPACITY: (Capacity, struct.Struct("<II")),
+    Kind.CAPACITY: (Capacity, struct.Struct("<II?")),
     Kind.VARIANT: (Variant, struct.Struct("<I")),
     Kind.SAMPLING: (Sampling, struct.Struct("<ddQId")),
     Kind.PROMPTS: (Prompts, struct.Struct("<I")),
+    Kind.GROUP: (Group, struct.Struct("<HI")),
+    Kind.SELECTION: (Selection, struct.Struct("")),
     Kind.CLOSE: (Close, struct.Struct("")),
 }
 _KINDS = {message_type: kind for kind, (message_type, _) in _LAYOUTS.items()}
@@ -198,7 +220,7 @@ def decode_message(kind: Kind, payload: bytes, codec: AnyCodec) -> Message:
             return message_type(*fields, *[_decode_states(rest, codec)])
         if message_type is Sampling:
             return message_type(*fields, *[str(rest, errors="replace")])
-        if message_type in (Opening, Tokens, Prompts) and not len(rest) % 4:
+        if message_type in (Opening, Tokens, Prompts, Selection) and not len(rest) % 4:
             return message_type(*fields, *[struct.unpack(f"<{len(rest) // 4}I", rest)])
     raise FrameError(f"a message of the kind {kind.name.lower()} can't have {len(payload)} bytes")
 

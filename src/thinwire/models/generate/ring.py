@@ -22,7 +22,7 @@ from thinwire.network import Handle, Transport, TransportError
 from thinwire.utils.errors import FrameError, LinkError
 
 _HEADER = struct.Struct("<BBI")  # version, kind, checksum
-_VERSION = 3
+_VERSION = 4
 _CHANNEL = 0
 #: A receiver first has room for so many bytes, which is enough for any reply to the first stage.
 _FIRST_ROOM = 64 + 4 * MAX_ROWS

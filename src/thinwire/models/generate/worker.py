@@ -12,22 +12,24 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.bound_layers import BoundLayers
-from thinwire.models.generate import cache_layers, capacity
+from thinwire.models.generate import cache_layers, capacity, joining
 from thinwire.models.generate.messages import (
     MAX_ROWS,
     Capacity,
     Failure,
+    Group,
     Message,
     Opening,
     Piece,
     Prompts,
     Sampling,
+    Selection,
     Tokens,
     Variant,
 )
 from thinwire.models.generate.pieces import PIECE_TOKENS, list_stops
 from thinwire.models.generate.sampling import Constraint, Sampler
-from thinwire.models.generate.texts import Texts
+from thinwire.models.generate.texts import Text, Texts
 from thinwire.models.images.inserting import StageImages
 from thinwire.utils import devices
 from thinwire.utils.allocation import SuppressOom
@@ -82,8 +84,9 @@ class Worker:
         self._layers = BoundLayers(stage, self._device)
         self._sampler = Sampler(sampling)
         self._images: StageImages | None = getattr(stage, "images", None)
-        #: The stage's further argument, if the prompts may have images.
-        self._options: dict[str, Tensor] = {}
+        #: The stage's further argument, if the prompts may have images or are padded.
+        self._options: dict[str, Any] = {}
+        self._joined: joining.JoinedTexts | None = None
         self._processor_for = processor_for if self._is_last else None
         self._processed: list[_ProcessedText] = []
         self._failure: Failure | None = None  # of the current text
@@ -95,10 +98,12 @@ class Worker:
                 return self._open(message) if isinstance(message, Opening) else self._run(message)
             message = Failure(self._stage.stage_index)
         if isinstance(message, Failure) and self._failure is None:
-            self._failure = message
-            self.texts.clear()
-            self._layers.clear()
-            devices.release_memory(self._device)
+            self._drop_texts(message)
+        elif isinstance(message, Group | Selection) and self._failure is None:
+            with SuppressOom():
+                self._change_rows(message)
+                return message
+            self._drop_texts(Failure(self._stage.stage_index))  # The next piece reports it.
         elif isinstance(message, Capacity):
             return self._measure_capacity(message)
         elif isinstance(message, Variant):
@@ -109,6 +114,37 @@ class Worker:
         elif isinstance(message, Prompts):
             self._take_prompts(message)
         return message
+
+    def _drop_texts(self, failure: Failure) -> None:
+        self._failure = failure
+        self._joined = None
+        self.texts.clear()
+        self._layers.clear()
+        devices.release_memory(self._device)
+
+    def _change_rows(self, message: Group | Selection) -> None:
+        """Let the current text be a further group, or some rows of the joined groups."""
+        text = self.texts.current
+        if self._joined is None and text.opening.rows == 1 and not self.texts.are_kept:
+            self._joined = joining.JoinedTexts(self.texts.cache, text.length)
+        joined = self._joined
+        if joined is None:
+            raise FrameError("a group of texts has come without their common beginning")
+        try:
+            if isinstance(message, Group):
+                rows = message.rows
+                length = joined.begin_group(rows, message.length, text.length)
+            else:
+                rows = len(message.ids)
+                length = text.length
+                joined.keep_rows(message.ids, length)
+                if self._processed:
+                    self._processed = [self._processed[row] for row in message.ids]
+        except (ValueError, IndexError) as error:
+            raise FrameError(f"a message does not fit the groups of texts: {error}") from None
+        self.texts.cache = joined.cache
+        self.texts.current = Text(Opening(rows, length), length=length, computed=length)
+        self._layers.forwards.clear()  # They are bound to the number of rows.
 
     def _take_sampling(self, sampling: Sampling) -> None:
         constraint = None
@@ -135,6 +171,8 @@ class Worker:
     def _open(self, opening: Opening) -> Opening:
         self._failure = None
         self._check_opening(opening)
+        self._joined = None
+        self._options = {}
         self._layers.clear()  # The weights may have changed, and a prompt needs the memory.
         self.texts.begin(opening)
         if self._images is not None:
@@ -160,8 +198,6 @@ class Worker:
             raise FrameError(f"a text of {opening.length} positions has come without its tokens")
         if self._images is not None and max(opening.ids) >= self._images.table.starts[-1]:
             raise FrameError("a text has the token of an unknown image")
-        if self._processor_for is not None and len(self._processed) != opening.rows:
-            raise FrameError(f"{opening.rows} texts have come with {len(self._processed)} prompts")
 
     def _run(self, piece: Piece) -> Piece | Tokens | Failure:
         if self._failure is not None:  # The piece was on its way when the text failed.
@@ -175,13 +211,14 @@ class Worker:
         if piece.stop > text.computed:
             if inputs is None or piece.stop - text.computed > count:
                 inputs = text.read_inputs(text.computed, piece.stop)
+            if self._joined is not None and self._joined.padding:
+                self._options = {"padding": self._joined.make_arguments(piece.stop, self._device)}
             output = self._extend_text(inputs, max(1, count))
             if piece.is_marked:
                 self.texts.save_state()
         tokens = []
         if self._is_last and piece.wants_tokens and output is not None:
-            rows = enumerate(output[:, -1].float())
-            tokens = [self._sample_token(logits, row, piece.stop) for row, logits in rows]
+            tokens = self._sample_tokens(output[:, -1].float(), piece.stop)
         busy_us = piece.busy_us + round(1e6 * (time.perf_counter() - began))
         if self._is_last:
             return Tokens(busy_us, tokens)
@@ -237,6 +274,13 @@ class Worker:
         # This is the only wait for the device.
         return output[:, -wanted:].to(dtype).cpu().to(output.dtype)
 
+    def _sample_tokens(self, logits: Tensor, stop: int) -> list[int]:
+        """Return the token of each row of ``logits`` [rows, vocabulary] behind a pass."""
+        if self._processor_for is not None and len(self._processed) != len(logits):
+            raise FrameError(f"{len(logits)} texts have come with {len(self._processed)} prompts")
+        padding = (self._joined and self._joined.padding) or [0] * len(logits)
+        return [self._sample_token(x, row, stop - padding[row]) for row, x in enumerate(logits)]
+
     def _sample_token(self, logits: Tensor, row: int, position: int) -> int:
         # A row that is still in its prompt takes its token from there instead.
         if not self._processed or position < len(self._processed[row].ids):
@@ -253,6 +297,7 @@ class Worker:
             raise FrameError("a question about the memory has come without its sample")
         self.texts.clear()
         self._layers.clear()
+        self._joined = None
         self._options = {}
         cache = self._stage.new_cache()
         output = self._compute(sample, cache, capacity.SAMPLE_POSITIONS)
@@ -265,7 +310,11 @@ class Worker:
         else:  # A trial in RAM would take minutes, and the system may end it instead of refusing.
             growing = [layer for layer in layers if not getattr(layer, "is_sliding", False)]
             context = capacity.count_positions(growing, self._device, asked.context)
-        return Capacity(context, batch_positions, None if self._is_last else output)
+        # Images have positions of their own, and a kept text has to be able to begin again.
+        is_plain = self._images is None and not self.texts.are_kept
+        has_layers = bool(layers) and cache_layers.takes_pieces(cache)
+        joins = asked.joins and is_plain and has_layers and joining.can_join(self._stage)
+        return Capacity(context, batch_positions, joins, None if self._is_last else output)
 
 
 @contextlib.contextmanager

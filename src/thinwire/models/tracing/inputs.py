@@ -56,7 +56,7 @@ class ModelInputs:
         """Return the logits of a forward of the class ``kind``, which may continue a ``cache``."""
         settings = _make_kwargs(kind, inputs[0], lengths) | self._overrides
         if cache is not None:
-            settings |= {_find_cache_name(kind): cache, "use_cache": True}
+            settings |= {find_cache_name(kind): cache, "use_cache": True}
         if self._is_pooled and lengths is not None:
             padded = inputs[0].masked_fill(mask_padding(inputs[0], lengths) == 0, self._pad)
             inputs = [padded, *inputs[1:]]
@@ -119,7 +119,7 @@ def _make_kwargs(kind: Any, x: Tensor, lengths: Tensor | None) -> dict[str, Any]
     return given
 
 
-def _find_cache_name(kind: Any) -> str:
+def find_cache_name(kind: Any) -> str:
     """Return the name by which a class's forward takes its cache, which depends on the release."""
     names = inspect.signature(kind.forward).parameters
     return next((name for name in ("cache", "cache_params") if name in names), "past_key_values")

@@ -20,7 +20,7 @@ from thinwire.app.train.answering import Answerer
 from thinwire.app.train.build import build_run
 from thinwire.app.train.place import RankPlace
 from thinwire.models.generate import pieces
-from thinwire.models.generate.batches import answer_batch, group_prompts
+from thinwire.models.generate.batches import iter_answers
 from thinwire.pipeline.single_process import process_group
 
 #: The images 0 and 2 have equal placeholders.
@@ -150,8 +150,8 @@ def check_answers(folder, run, model, chats):
         found = [generator.answers(torch.tensor([ids]), 6, ())[0] for ids in prompts]
         # In pieces that cut the images, and in batches, the answers are the same.
         with mock.patch.object(pieces, "PIECE_TOKENS", 7):
-            for batch in group_prompts(prompts, [100] * len(prompts), 10_000):
-                answers = answer_batch(generator, batch, lambda _, tokens: len(tokens) == 6)
-                assert answers == {number: found[number] for number in batch}
+            lengths = [100] * len(prompts)
+            answers = iter_answers(generator, prompts, lengths, lambda _, tokens: len(tokens) == 6)
+            assert dict(answers) == dict(enumerate(found))
     # Long prompts come last among the examples.
     assert sorted(found) == sorted(x.tolist() for x in expected), (found, expected)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _CLOCK_S = 60.0
 _MAX_CHARS = 64  # of a version
 #: Raise it when the messages between machines change, since the release number may stay the same.
-_PROTOCOL = 25
+_PROTOCOL = 26
 _REMEDY = "install the same commit on all machines"
 
 
