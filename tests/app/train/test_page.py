@@ -169,6 +169,6 @@ def test_a_folder_of_runs_is_listed_and_compared(tmp_path, capsys):
     out, err = capsys.readouterr()
     assert re.search(r"fast is best among \w+ and \w+ \(validation loss: 1.5000\)", out)
     assert "0.1000 other tokens" in out
-    assert "step 3 of 9" in out
+    assert "ended at step 3" in out
     assert "site is no run" in err
     assert "run.json is damaged" in err

@@ -47,7 +47,7 @@ def home(tmp_path_factory):
 @pytest.fixture(scope="module")
 def local(home):
     """A run of two stages on one machine, and the output of its command."""
-    words = [*FINETUNE, "--nproc=2", "--train.lr=0.02", "--verbose", f"--out={home / LOCAL}"]
+    words = [*FINETUNE, "--nproc=2", "--verbose", f"--out={home / LOCAL}"]
     return home / LOCAL, forks.done(*words, cwd=home).stdout
 
 
@@ -137,10 +137,12 @@ def test_choices_that_were_not_typed_are_compared(tab, tmp_path, local, replicas
     assert [cells.count("none") for cells in codecs] == [1, 1, 1]
 
 
-def test_the_page_of_a_run_shows_a_later_score_that_is_worse_than_the_base(tab, tmp_path, local):
-    run = shutil.copytree(local[0], tmp_path / "run")
+def test_the_page_of_a_run_shows_a_later_score_that_is_worse_than_the_base(tab, tmp_path, home):
+    run = tmp_path / "run"
+    # Without an adapter, so few steps are enough to forget.
+    forks.done(*FINETUNE, "--lora.rank=none", "--train.lr=0.02", f"--out={run}", cwd=home)
     # No answer in training has had these characters.
-    turns = [{"role": "user", "content": "red"}, {"role": "assistant", "content": "Q Z 7 X Q 9"}]
+    turns = [{"role": "user", "content": "red"}, {"role": "assistant", "content": "Q Z 7 X " * 5}]
     (tmp_path / "other.jsonl").write_text(json.dumps({"messages": turns}))
     forks.done("eval", "run", "other.jsonl", "--base", cwd=tmp_path)
     score = json.loads((run / "scores.jsonl").read_text().splitlines()[-1])
@@ -233,6 +235,14 @@ def test_the_commands_are_those_of_the_terminal(tab, local):
     for line in commands:
         assert shlex.split(line)[2] == str(run)
         assert f": {line}\n" in screen
+
+
+def test_a_better_step_than_the_last_is_offered_as_on_the_terminal(tab, tmp_path, home):
+    # At this rate, the validation loss goes up and down.
+    words = [*FINETUNE, "--train.lr=1", "--train.eval-steps=1", f"--out={tmp_path / 'run'}"]
+    screen = forks.done(*words, cwd=home).stdout
+    tab.open((tmp_path / "run/report.html").as_uri())
+    assert re.search(r"for step \d+ instead: (.*)", screen)[1] in tab.run(COMMANDS)
 
 
 def test_a_model_on_two_machines_is_asked_on_two(tab, home):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 from collections.abc import Sequence
 from typing import Any
@@ -58,9 +59,9 @@ def add_traffic(summary: dict[str, Any]) -> dict[str, Any]:
 
 def count_copies_as_sent(summary: dict[str, Any]) -> dict[str, Any]:
     """Undo that the releases up to 530b505b counted a copy's skipped blocks as compressed."""
-    if "traffic" not in summary:
+    if not summary.get("traffic"):
         return summary
-    traffic = summary["traffic"] | {"kinds": [*map(dict, summary["traffic"]["kinds"])]}
+    traffic = copy.deepcopy(summary["traffic"])
     for row in traffic["kinds"]:
         if row["kind"] == "checkpoint copies":
             traffic["uncompressed_bytes"] -= row["uncompressed_bytes"] - row["sent_bytes"]
@@ -104,8 +105,15 @@ def add_validation_digests(summaries: Sequence[dict[str, Any]]) -> None:
 
 
 def add_score_digest(score: Any) -> dict[str, Any]:
-    """Give a score of 2b6fd98b an empty digest, with which it is not ranked. Raises TypeError."""
-    return {"digest": "", **score}
+    """Give a score an empty digest if it is not to be ranked. Raises TypeError.
+
+    2b6fd98b has recorded no tokens. The releases up to 530b505b have generated a chat's first
+    answer, whether the loss counted it or not.
+    """
+    score = {"digest": "", **score}
+    if "exact match" in str(score.get("variant")) and "chats" not in score:
+        score["digest"] = ""
+    return score
 
 
 def add_pings(report: dict[str, Any]) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from thinwire.app.train.report.score_table import (
     VALIDATION,
     Column,
     ScoreTable,
+    Start,
     build_table,
     shorten_paths,
 )
@@ -47,6 +48,7 @@ _COMPRESSED_BASE = (
 def compare_runs(runs: Sequence[dict[str, Any]]) -> ScoreTable:
     """Return the table of runs, and add to each its ``differences`` and its ``verdict``."""
     differences = dict(_iter_differences(runs))
+    are_complete = all("data" in run["summary"] for run in runs)
     columns = []
     for number, run in enumerate(runs):
         run["differences"] = {name: values[number] for name, values in differences.items()}
@@ -56,7 +58,9 @@ def compare_runs(runs: Sequence[dict[str, Any]]) -> ScoreTable:
         if any(other["records"] for other in runs):
             facts["data"] = _format_records(run["records"])
         facts["state"] = run["state"]
-        columns.append(Column(run["name"], run["step"], _list_scores(run), facts))
+        start = Start.of_run("model.path" in run["settings"], bool(run["continues"]))
+        scores = _list_scores(run, are_complete)
+        columns.append(Column(run["name"], run["step"], scores, start, facts))
     table = build_table(columns)
     for run in runs:
         run["verdict"] = table.verdict if run["name"] == table.subject else ""
@@ -140,8 +144,11 @@ def _format_records(records: Mapping[str, int]) -> str:
     return ", ".join(counts) or "–"
 
 
-def _list_scores(run: Mapping[str, Any]) -> list[Score]:
-    """Return the validation of a run, and the scores that ``eval`` has stored."""
+def _list_scores(run: Mapping[str, Any], are_complete: bool) -> list[Score]:
+    """Return the validation of a run, and the scores that ``eval`` has stored.
+
+    If all compared runs ``are_complete``, their validation stands for the held-out loss of those.
+    """
     scores = [Score(**fields) for fields in run["scores"]]
     if run["val_loss"] is None:
         return scores
@@ -169,7 +176,10 @@ def _list_scores(run: Mapping[str, Any]) -> list[Score]:
     for score in scores:
         if score.variant == HELD_OUT and score.base is not None:
             validation = dataclasses.replace(validation, base=score.base)
-    return [validation, *(score for score in scores if score.variant != HELD_OUT)]
+    return [
+        validation,
+        *(score for score in scores if score.variant != HELD_OUT or not are_complete),
+    ]
 
 
 def _identify_validation(run: Mapping[str, Any]) -> object:

@@ -63,12 +63,14 @@ class Runs:
                 pages[folder] = self._read_run(folder)
             except ConfigError as error:
                 errors.append(error)
-        if not (pages or self._may_be_absent):
-            raise errors[0]
         self.skipped += map(str, errors)
+        if not pages:
+            if self._may_be_absent:
+                return []
+            raise errors[0]
 
+        common = os.path.commonpath([folder.parent for folder in pages])
         for folder, page in pages.items():
-            common = os.path.commonpath([other.parent for other in pages])
             page["name"] = str(folder.relative_to(common))
             if not page.pop("has_intact_scores"):
                 self.skipped.append(f"damaged lines of {page['name']}/{stored_scores.SCORES}")
