@@ -23,7 +23,15 @@ from thinwire.app.cli.run_options import (
 from thinwire.app.cli.stand_in import open_as_run
 from thinwire.app.config import by_name
 from thinwire.app.config.config import KINDS, PRETRAINED, WHOLE, Config, ConfigError, DataConfig
-from thinwire.app.config.requests import AS_TRAINED, BASES, HELD, OFF, EvalRequest, OtherRun
+from thinwire.app.config.requests import (
+    ANSWER_TOKENS,
+    AS_TRAINED,
+    BASES,
+    HELD,
+    OFF,
+    EvalRequest,
+    OtherRun,
+)
 from thinwire.app.data import files as data_files
 from thinwire.app.export import gguf
 from thinwire.app.launch.local import launcher, processes
@@ -42,12 +50,13 @@ _EXAMPLES = """examples:
   thinwire eval runs/ other.jsonl --base          which runs have forgotten?
   thinwire eval runs/one --codec int4 --split test
   thinwire eval runs/one --generate               also exact matches of generated answers
+  thinwire eval runs/one asked.csv --generate     answers a file of questions
   thinwire eval runs/one --dtype q4_0             also as its GGUF export would round it
   thinwire eval runs/one --recalibrate            with re-estimated batch norm statistics
   thinwire eval runs/one --nproc 4                across processes, as it was trained
   thinwire eval runs/one --nodes 2                shows the line for the other machine
 """
-_PROMPT_COUNT = 200
+_ALL_PROMPTS = 1 << 40
 _PROCESS_OPTIONS = ("nproc", "machines", "address")
 #: The settings that say how other data than the run's own are read.
 _DATA_OPTIONS = {
@@ -128,10 +137,17 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     parser.add_argument(
         "--generate",
         action="store_true",
-        help="also answer held-out prompts greedily, with the codec off, and count exact matches",
+        help="also generate each answer that the loss counts, and those that DATA lack; write them "
+        "as JSON lines, and count the exact matches",
     )
     parser.add_argument(
-        "--prompts", metavar="N", help=f"how many; it implies --generate (default {_PROMPT_COUNT})"
+        "--prompts", metavar="N", help="answer only the first N prompts; it implies --generate"
+    )
+    parser.add_argument(
+        "--tokens",
+        metavar="N",
+        help=f"the most tokens of an answer; it implies --generate (default: {ANSWER_TOKENS}, plus "
+        "twice those of the expected answer)",
     )
     for name, text in _DATA_OPTIONS.items():
         parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=text)
@@ -195,9 +211,10 @@ def _read_options(options: dict[str, Any]) -> tuple[dict[str, Any], EvalRequest]
     codecs = options.pop("codec", None)
     if options.get("statistics") and options.get("recalibrate"):
         raise ConfigError("--statistics and --recalibrate exclude each other; give one")
-    prompts = parse_count(options.pop("prompts", None), "prompts", _PROMPT_COUNT)
-    if not prompts and options.get("generate"):
-        prompts = _PROMPT_COUNT
+    prompts = parse_count(options.pop("prompts", None), "prompts", 200)
+    tokens = parse_count(options.pop("tokens", None), "tokens", ANSWER_TOKENS)
+    if not prompts and (tokens or options.get("generate")):
+        prompts = _ALL_PROMPTS
     dtypes, merge_into = _pop_exports(options)
     values = extract_settings(options)
     request = EvalRequest(
@@ -206,6 +223,7 @@ def _read_options(options: dict[str, Any]) -> tuple[dict[str, Any], EvalRequest]
         options.pop("statistics", None),
         parse_count(options.pop("recalibrate", None)),
         generate=prompts,
+        tokens=tokens,
         system=(values["data.system"] or "") if "data.system" in values else None,
         base=options.pop("base", False),
         names_codecs=bool(codecs),
@@ -243,6 +261,8 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         values["model.path"] = _find_base(config, folder)
     values |= kept
     if is_other:
+        if request.generate and config.model.kind == "causal-lm":
+            values["data.unanswered"] = True
         values, thinking = eval_data.select_whole(folder, config, values, is_dpo)
         request = dataclasses.replace(request, thinking=thinking)
     if (request.generate or request.dtypes) and config.model.kind != "causal-lm":

@@ -193,6 +193,9 @@ class DataConfig:
         "which loses some of their text",
         tasks=(CAUSAL,),
     )
+    unanswered: bool | None = setting(
+        None, "Whether rows without an answer are read as questions, to be answered", is_fact=True
+    )
     #: If the paths name a run's copy of its data, its folder and that of the originals; no setting.
     copied_from: Sequence[str] = dataclasses.field(default=(), compare=False, repr=False)
     #: With ``own``, the number of targets in each sample of each replica; no setting.

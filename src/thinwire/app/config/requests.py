@@ -15,6 +15,8 @@ from thinwire.utils.json_records import parse_record
 OFF, AS_TRAINED = "off", "as-trained"
 #: The bases into which an adapter can be merged: that of the files, and that of the run's stages.
 ORIGINAL, HELD = BASES = ("original", "held")
+#: By default, an answer of ``eval`` may have so many tokens, and twice those of the expected one.
+ANSWER_TOKENS = 256
 
 
 @dataclasses.dataclass(frozen=True)
@@ -24,8 +26,9 @@ class EvalRequest:
     ``codecs``: each ``off``, ``as-trained`` or a spec. ``split``: ``val`` or ``test``.
     ``statistics``: a file written by ``recalibrate``. ``recalibrate``: the number of training
     samples on which to estimate running statistics again for each codec; 0 keeps the trained ones.
-    ``save``: write the estimates to the run's folder. ``generate``: the number of prompts whose
-    generated answers are scored. ``thinking``: the value of ``data.thinking`` for these prompts.
+    ``save``: write the estimates to the run's folder. ``generate``: the most prompts that are
+    answered. ``tokens``: the most tokens of an answer, or 0 for the default. ``thinking``: the
+    value of ``data.thinking`` for these prompts.
     ``system``: the system prompt that the user has given instead of the run's.
     ``base``: also score the model without the run's weights.
     ``shows_codecs``: whether each codec is scored, or else ``off`` stands for all.
@@ -45,6 +48,7 @@ class EvalRequest:
     recalibrate: int = 0
     save: bool = False
     generate: int = 0
+    tokens: int = 0
     thinking: str | None = None
     system: str | None = None
     base: bool = False

@@ -15,6 +15,7 @@ from typing import Any
 from thinwire.app.data import column_names, conversations, image_chats, labels, splits
 from thinwire.app.data.column_names import fold_name, is_usual, strip_number
 from thinwire.app.data.columns import (
+    NO_ANSWERS,
     Columns,
     MediaError,
     NestedError,
@@ -100,7 +101,8 @@ def describe_unlearned_preferences(
 def match_shape(names: Sequence[str], row: Mapping[str, Any], wanted: Wanted) -> Columns | None:
     """Return the columns of a single row, if they have the usual names of a text or a chat."""
     with contextlib.suppress(DataError):
-        found = detect_columns(names, [row], dataclasses.replace(wanted, labelled=False), "")
+        by_name = dataclasses.replace(wanted, labelled=False, by_name=True)
+        found = detect_columns(names, [row], by_name, "")
         if found.kind != "text" or found.text == ("text",):
             return found
     return None
@@ -390,6 +392,9 @@ class _Finder:
 
     def find_content(self, label: str | None) -> Columns:
         """Return the column of the text, or those of conversations."""
+        questions = self._find_unanswered() if self.wanted.unanswered else None
+        if questions is not None:
+            return questions
         given = self.wanted.text
         if given is not None:
             return self._resolve_text(given, label)
@@ -404,6 +409,25 @@ class _Finder:
         if self.wanted.labelled and len(texts) == 1:
             return self._use_column(texts[0], label)
         return self._choose_candidate(texts, label)
+
+    def _find_unanswered(self) -> Columns | None:
+        """Return the columns of the questions, if a table has no chats and no answers."""
+        *prompts, answer = (name.strip() for name in (self.wanted.text or "").split(","))
+        if prompts and self.wanted.text not in self.names:
+            if self._select({fold_name(answer)}):
+                return None
+            named = tuple(self.look_up(name, "text") for name in prompts)
+            return self._add_system(Columns("exchange", named, NO_ANSWERS))
+        if self._select(column_names.ANSWERS | column_names.CHATS) or self._find_pair():
+            return None
+        first = None
+        if not self._select(column_names.PROMPTS):
+            if self.wanted.text or self.wanted.by_name or any(map(is_usual, self.names)):
+                return None
+            first = self._guess_text(None)
+            if self._is_chat(first):
+                return None
+        return self._find_exchange(None, first, has_answers=False)
 
     def _find_completion(self, label: str | None) -> Columns | None:
         """Return the columns of a prompt and its completion, if only completions are learned."""
@@ -465,12 +489,16 @@ class _Finder:
             found = dataclasses.replace(found, template_arguments=arguments)
         return found
 
-    def _find_exchange(self, label: str | None, first: str | None = None) -> Columns | None:
+    def _find_exchange(
+        self, label: str | None, first: str | None = None, has_answers: bool = True
+    ) -> Columns | None:
         """The columns of questions and answers; ``first``: the question's, if it is known."""
         prompts = (
             [first] if first else [n for n in self._select(column_names.PROMPTS) if n != label]
         )
         answers = [n for n in self._select(column_names.ANSWERS) if n not in (label, first)]
+        if not has_answers:
+            answers = [NO_ANSWERS]
         if len(prompts) > 1:
             prompts = [
                 name for name in prompts if fold_name(name) not in column_names.FURTHER
@@ -486,6 +514,8 @@ class _Finder:
                 "choose a column with --data.text"
             )
         if len(prompts) > 1 or len(answers) > 1:
+            if not has_answers:
+                raise self._explain_tie(prompts, "the question", "text")
             choices = [f"{prompt},{answer}" for prompt in prompts for answer in answers]
             raise self._explain_tie(choices, "question and answer", "text")
         further = [

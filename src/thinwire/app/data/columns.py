@@ -15,6 +15,8 @@ from thinwire.app.data.column_names import fold_name
 from thinwire.utils.errors import DataError
 
 Rows = Sequence[Mapping[str, Any]]
+#: The column of the answers in a table that has only questions.
+NO_ANSWERS = "\0"
 
 
 class NoColumnError(DataError):
@@ -112,10 +114,11 @@ class Columns:
     def described(self) -> str:
         """One line that lists the role of each column."""
         text = " and ".join(f"'{name}'" for name in self.text)
+        answers = "no answers" if self.answer == NO_ANSWERS else f"answers in '{self.answer}'"
         found = {
             "text": f"text in {text}",
             "messages": f"conversations in {text}",
-            "exchange": f"questions in {text}, answers in '{self.answer}'",
+            "exchange": f"questions in {text}, {answers}",
             "tags": f"words in {text}",
             "pair": f"pairs of texts in {text}",
         }[self.kind]
@@ -142,7 +145,7 @@ class Wanted:
         label: The value of ``--data.label``.
         labelled: Whether labels are needed. With None, they are read if there are any.
         answers: Whether only answers are learned, so that conversations are preferred to texts.
-        by_name: Whether only a column with a usual name can be the label.
+        by_name: Whether only a column with a usual name can be the label, or have questions.
         plain: Whether conversations become texts too.
         tagged: Whether the records are words with tags.
         pairs: Whether the records are source and target texts.
@@ -153,6 +156,7 @@ class Wanted:
         system: The system prompt of the conversations that have none.
         images: Whether the images of chats are read, or their columns left out. None refuses them.
         copied_from: The attribute of ``DataConfig``.
+        unanswered: Whether a question without an answer gets an empty one, and is not left out.
     """
 
     text: str | None = None
@@ -170,6 +174,7 @@ class Wanted:
     system: str = ""
     images: bool | None = None
     copied_from: Sequence[str] = ()
+    unanswered: bool = False
 
     def explain_no_images(self) -> str:
         """Return the reason why the images of a chat are not read."""

@@ -93,6 +93,16 @@ class Record:
         return sum(len(message["content"]) for message in self.content)
 
     @property
+    def is_question(self) -> bool:
+        """Whether it is a chat without any answer, or a question whose answer is empty."""
+        if isinstance(self.content, str):
+            return False
+        last = self.content[-1]
+        if self.exchange:
+            return not (last["content"] or "tool_calls" in last)
+        return all(message["role"] != "assistant" for message in self.content)
+
+    @property
     def sides(self) -> tuple[Record, ...]:
         """A record for each answer of a preference pair, the chosen one first; else this record."""
         if self.rejected is None:

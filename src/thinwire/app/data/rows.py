@@ -471,6 +471,8 @@ class RowReader:
         self, name: str, answer: Any, unused: dict[str, str], is_rejected: bool
     ) -> Any:
         """Return an answer as a text or as messages; of several, the first."""
+        if _is_empty(answer) and self.wanted.unanswered:
+            return ""
         if _is_empty(answer):
             raise conversations.EmptyError("", "no answer")
         if isinstance(answer, str):

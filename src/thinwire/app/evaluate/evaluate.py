@@ -1,11 +1,13 @@
 """``thinwire eval`` and ``recalibrate``: evaluate a trained run with any codec on its links.
 
-Weights are read from the newest complete checkpoint; the run's folder only gains the scores.
+Weights are read from the newest complete checkpoint; the run's folder only gains the scores and
+the answers.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -32,7 +34,8 @@ from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.config.plans import forward_text, read_edges, write_edges
 from thinwire.app.config.requests import AS_TRAINED, HELD, OFF, EvalRequest
 from thinwire.app.config.traffic import split_merging
-from thinwire.app.evaluate import exact_match, export_scores, own_file, statistics, trained_records
+from thinwire.app.evaluate import export_scores, own_file, statistics, trained_records
+from thinwire.app.evaluate.answers import Answers, Examiner
 from thinwire.app.planning.resolve import spec_checks
 from thinwire.app.runs import stored_scores
 from thinwire.app.runs.checkpoint.latest import LatestCheckpoint, find_checkpoint
@@ -46,7 +49,7 @@ from thinwire.app.tasks.batches import Samples
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.build import Run, build_run
 from thinwire.app.train.checkpoint import base_model
-from thinwire.app.train.checkpoint.earlier_samples import load_scored_data, replace_data
+from thinwire.app.train.checkpoint.earlier_samples import load_scored_data
 from thinwire.app.train.checkpoint.loading import load_predictors, load_weights
 from thinwire.app.train.checkpoint.run_data import describe_data_change, has_outlived_files
 from thinwire.app.train.evaluation import evaluate, try_float16
@@ -55,7 +58,7 @@ from thinwire.app.train.place import RankPlace
 from thinwire.app.train.probe import SLOW_PASS_S, choose_batches, compare_ways
 from thinwire.app.train.report import overview
 from thinwire.app.train.report.metric_names import select_shares
-from thinwire.app.train.report.score_table import Column, build_table, format_table
+from thinwire.app.train.report.score_table import Column, Start, build_table, format_table
 from thinwire.app.train.report.scores import Evaluation
 from thinwire.app.train.token_digests import hash_split, hash_tokens
 from thinwire.models.files import Files
@@ -78,10 +81,17 @@ class EarlierScores:
     Attributes:
         bases: The evaluations and the generated answers of a base, by what decides them.
         losses: The loss of the base and of each run, by name, for the status line.
+        answers: All generated answers.
     """
 
-    bases: dict[object, tuple[Evaluation, dict[str, Any]]] = dataclasses.field(default_factory=dict)
+    bases: dict[object, tuple[Evaluation, Answers | None]] = dataclasses.field(default_factory=dict)
     losses: dict[str, float] = dataclasses.field(default_factory=dict)
+    answers: list[Answers] = dataclasses.field(default_factory=list)
+
+    def delete_partial_files(self) -> None:
+        """Let the next command generate its answers again, since this one has ended."""
+        for answers in self.answers:
+            answers.file.partial.unlink(missing_ok=True)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -131,14 +141,16 @@ def evaluate_run(
             ``split``, ``codec``, ``plan`` and ``loss``. Some kinds of models add ``accuracy``,
             ``f1`` or ``perplexity``. An export's score also has ``dtype``, ``merge_into``, ``kl``
             and ``generated``.
-        generated: With ``--generate``, the numbers of ``prompts`` and ``matches``, the share
-            ``exact_match`` with its ``standard_error``, the prompts ``left_out``, a ``digest``, and
-            all ``answers``. Each answer has ``prompt``, ``expected``, ``answer``, ``exact``,
-            ``thought`` and ``is_cut_in_thought``.
+        generated: With ``--generate``, the numbers of ``prompts``, of their ``chats``, of the
+            answers that are ``scored`` and of the ``matches``, the share ``exact_match`` with its
+            ``standard_error``, the prompts and rows ``left_out``, a ``digest``, the ``file`` of
+            answers, and its lines as ``answers``. The share is null if no answer is expected.
         generated_base: The same for the base model, with ``--base``.
     """
-    result = score_run(config, data, place, run_folder, request, screen, EarlierScores())
+    earlier = EarlierScores()
+    result = score_run(config, data, place, run_folder, request, screen, earlier)
     print_results(screen, [result])
+    earlier.delete_partial_files()
     return result.document
 
 
@@ -189,20 +201,20 @@ def score_run(
             ResolvedConfig.freeze(config, plan=plan, ref=RefConfig()), data, place, group
         )
 
-    earlier.losses[folder.name] = scorer.tuned[codecs[0]].loss
+    if scorer.has_loss:
+        earlier.losses[folder.name] = scorer.tuned[codecs[0]].loss
     scores = _list_scores(scorer, config, data)
-    if is_first and request.data_name and latest:
+    if is_first and request.data_name and latest and scores:
         # The scores as trained would double the rows of a report.
-        stored = [x for x in scores if not (OFF in codecs and _AS_TRAINED_VARIANT in x.parts)]
-        try:
-            stored_scores.append_scores(folder, stored)
-        except OSError as error:
-            scorer.notes.append(f"note: the scores are not stored in {folder}: {error.strerror}")
+        scorer.store([x for x in scores if not (OFF in codecs and _AS_TRAINED_VARIANT in x.parts)])
     document = _build_document(scorer, config)
     heading = f"scored on {_describe_samples(scorer, config, data)}"
     if "counted" in document:
         heading += f"; the loss counts {_describe_counted(config, data)}"
-    column = Column(document["run"], scorer.step, scores)
+    if not scorer.has_loss:
+        heading = f"{data.source} has only questions, so nothing is scored"
+    start = Start.of_run(bool(config.model.path), bool(config.lora.adapter))
+    column = Column(document["run"], scorer.step, scores, start)
     return Result(document, column, heading, _list_notes(scorer, config, data), scorer.cuts)
 
 
@@ -221,16 +233,17 @@ def _drop_links(config: Config, request: EvalRequest, folder: Path) -> Config:
     return ResolvedConfig.freeze(config, plan=plan)
 
 
-def print_results(screen: Console, results: Sequence[Result]) -> str:
-    """Print the scores of some runs as one table, and return its verdict."""
-    table = build_table([result.column for result in results])
+def print_results(screen: Console, results: Sequence[Result]) -> None:
+    """Print the scores of some runs as one table."""
+    # A verdict on these scores alone would praise the run that has forgotten least.
+    table = dataclasses.replace(build_table([result.column for result in results]), verdict="")
     for line in _merge_lines({result.column.name: [result.heading] for result in results}):
         say(screen, line)
-    for line in format_table(table, screen.width if screen.is_terminal else None):
+    width = screen.width if screen.is_terminal else None
+    for line in format_table(table, width) if table.rows else ():
         screen.print(line, soft_wrap=True, markup=False, emoji=False)
     for line in _merge_lines({result.column.name: result.notes for result in results}):
         say(screen, line)
-    return table.verdict
 
 
 def _merge_lines(lines: Mapping[str, Sequence[str]]) -> list[str]:
@@ -259,24 +272,26 @@ def _build_document(scorer: _Scorer, config: Config) -> dict[str, Any]:
     ]
     if scorer.base is not None:
         scores.append(build_entry("base", OFF, scorer.base))
+    if not scorer.has_loss:
+        scores = []
     source = config.lora.adapter or config.model.path
     document: dict[str, Any] = {
         "run": str(scorer.run_folder.folder) if latest else source,
         "step": latest.key.step if latest else None,
         "split": request.split,
-        "samples": scorer.samples,
+        "samples": scorer.samples if scorer.has_loss else 0,
         "digest": scorer.digest,
         "may_be_trained": scorer.may_be_trained,
         "trained": scorer.trained,
         "recalibrated": bool(request.recalibrate or request.statistics),
-        "scores": scores + [export.to_json() for export in scorer.exports],
+        "scores": scores + [export.to_json(config.json) for export in scorer.exports],
     }
     if KINDS[config.model.kind] == CAUSAL and not config.train.dpo:
         document["counted"] = config.data.loss
     if scorer.generated:
-        document["generated"] = scorer.generated
+        document["generated"] = scorer.generated.to_json(config.json)
     if scorer.generated_base:
-        document["generated_base"] = scorer.generated_base
+        document["generated_base"] = scorer.generated_base.to_json(config.json)
     return document
 
 
@@ -290,6 +305,7 @@ class _Scorer:
         exports: The scores of the exports that are asked for.
         samples: The number of samples that were scored.
         targets: The number of their tokens or labels that count.
+        has_loss: False for a file that has only questions.
         is_whole: Whether these are all that the data have, apart from a test split.
         has_test: Whether the data have such a split.
         digest: The digest of their tokens.
@@ -307,11 +323,13 @@ class _Scorer:
     notes: list[str]
     tuned: dict[str, Evaluation] = dataclasses.field(default_factory=dict)
     base: Evaluation | None = None
-    generated: dict[str, Any] = dataclasses.field(default_factory=dict)
-    generated_base: dict[str, Any] = dataclasses.field(default_factory=dict)
+    examiner: Examiner | None = None
+    generated: Answers | None = None
+    generated_base: Answers | None = None
     exports: list[export_scores.ExportScore] = dataclasses.field(default_factory=list)
     samples: int = 0
     targets: int = 0
+    has_loss: bool = True
     is_whole: bool = False
     has_test: bool = False
     digest: str = ""
@@ -324,6 +342,16 @@ class _Scorer:
     def step(self) -> int:
         """The step that is scored, or 0 for a model without a run."""
         return self.latest.key.step if self.latest else 0
+
+    def store(self, scores: Sequence[Score]) -> None:
+        """Add scores to the run's folder, and to its own page."""
+        folder = self.run_folder.folder
+        try:
+            stored_scores.append_scores(folder, scores)
+        except OSError as error:
+            self.notes.append(f"note: the scores are not stored in {folder}: {error.strerror}")
+            return
+        overview.write_report(folder, self.screen)
 
     def find_trained_samples(self, config: Config, data: Data) -> None:
         """Find out and note whether the run has been trained on samples that are to be scored."""
@@ -353,18 +381,10 @@ class _Scorer:
         is_first = not self.samples
         if is_first:
             self._measure_samples(run, samples)
-        if request.base and is_first:  # Until the checkpoint is loaded, the model is the base.
-            train = config.train
-            inputs = data.sha256, len(samples), request.thinking
-            # Runs on the same weights may have begun before and after an edit of config.json.
-            settings = repr(read_model_json(config.model.files))
-            key = inputs, settings, config.model.dtype, train.precision, train.seed
-            bases = self.earlier.bases
-            if key not in bases:
-                generated = self._generate(run, samples)
-                bases[key] = self._evaluate(run, samples, OFF, "the base"), generated
-            self.base, self.generated_base = bases[key]
-            self.earlier.losses["base"] = self.base.loss
+        if is_first and request.generate and len(samples):
+            self.examiner = Examiner(run, self.run_folder, self.latest, request)
+        if is_first and request.base:
+            self._score_base(run, samples)
 
         if self.latest:
             load_weights(run, self.latest)
@@ -375,14 +395,30 @@ class _Scorer:
         for line in load_predictors(run, self.latest) if self.latest else ():
             self.notes.append(f"note: {line}")
         if is_first:
-            self.generated = self._generate(run, samples)
+            self.generated = self._generate(run, samples, "")
         for codec in codecs:
             if request.recalibrate:
                 _recalibrate_norms(run, self.run_folder, codec, request, self.screen)
             self.tuned[codec] = self._evaluate(run, samples, codec)
         if is_first:
             self.exports = [self._score_export(run, samples, dtype) for dtype in request.dtypes]
+        self.examiner = None  # It holds the stages, whose memory the next plan needs.
         run.pipeline.close()
+
+    def _score_base(self, run: Run, samples: Samples) -> None:
+        """Score the weights that a run has before its checkpoint is loaded, once for all runs."""
+        config = run.config
+        inputs = run.data.sha256, len(samples), self.examiner and self.examiner.digest
+        # Runs on the same weights may have begun before and after an edit of config.json.
+        settings = repr(read_model_json(config.model.files))
+        key = inputs, settings, config.model.dtype, config.train.precision, config.train.seed
+        bases = self.earlier.bases
+        if key not in bases:
+            generated = self._generate(run, samples, "base")
+            bases[key] = self._evaluate(run, samples, OFF, "the base"), generated
+        self.base, self.generated_base = bases[key]
+        if self.has_loss:
+            self.earlier.losses["base"] = self.base.loss
 
     def _measure_samples(self, run: Run, samples: Samples) -> None:
         """Record which samples are scored."""
@@ -391,6 +427,7 @@ class _Scorer:
         self.samples = len(samples)
         chunks = torch.arange(len(samples)).split(_CHUNK)
         self.targets = sum(samples.count_targets(chunk) for chunk in chunks if len(chunk))
+        self.has_loss = bool(self.targets) or not config.data.unanswered
         # A folder may have a validation split of its own.
         is_as_long = len(samples) == len(run.samples.training) and split == "val"
         self.is_whole = config.data.is_whole and is_as_long
@@ -408,12 +445,16 @@ class _Scorer:
         )
         with export.apply(), run.pipeline.preserve_step_state(SLOW_PASS_S):
             evaluation = self._evaluate(run, samples, OFF)
-            generated = self._generate(run, samples)
-        with waiting(self.screen, "comparing the export with the run …"), run.annotate_oom():
-            divergence = compare_ways(run, choose_batches(run, samples), export.apply)
+            generated = self._generate(run, samples, dtype)
+        divergence = None
+        if self.has_loss:
+            with waiting(self.screen, "comparing the export with the run …"), run.annotate_oom():
+                divergence = compare_ways(run, choose_batches(run, samples), export.apply)
         return export_scores.ExportScore(self.request, dtype, evaluation, divergence, generated)
 
     def _evaluate(self, run: Run, samples: Samples, codec: str, what: str = "") -> Evaluation:
+        if not self.has_loss:
+            return Evaluation(math.nan, {})
         # The table comes only with the last score, which may take minutes.
         losses = ", ".join(f"{name} {loss:.4f}" for name, loss in self.earlier.losses.items())
         text = f"scoring {what or self.run_folder.folder.name} …"
@@ -425,18 +466,16 @@ class _Scorer:
                 status_line.write_line(status_screen)
             return evaluate(run, samples, codec=codec != OFF)
 
-    def _generate(self, run: Run, samples: Samples) -> dict[str, Any]:
-        """Score generated answers, if they are asked for."""
-        if not (self.request.generate and len(samples)):
-            return {}
+    def _generate(self, run: Run, samples: Samples, label: str) -> Answers | None:
+        """Do ``Examiner.ask``, if answers are asked for."""
+        if self.examiner is None:
+            return None
         with waiting(self.screen, "generating …"), run.annotate_oom():
             try_float16(run, samples)
-            if self.request.thinking:  # The loss is the same with and without --generate.
-                config = replace_data(run.config, thinking=self.request.thinking)
-                run = dataclasses.replace(run, config=config)
-            return exact_match.score_exact_match(
-                run, self.run_folder.folder, self.request.split, self.request.generate
-            )
+            answers = self.examiner.ask(label)
+        if answers:
+            self.earlier.answers.append(answers)
+        return answers
 
 
 def _note_changed_data(
@@ -493,29 +532,32 @@ def _list_scores(scorer: _Scorer, config: Config, data: Data) -> list[Score]:
             base_shares=replace_non_finite(select_shares(base.metrics if base else {})),
         )
 
-    def make_matches(parts: list[str], generated: dict[str, Any]) -> Score:
-        count = f"{stored_scores.EXACT_MATCH}{generated['prompts']}"
+    def make_matches(parts: list[str], generated: Answers) -> Score:
+        count = f"{stored_scores.EXACT_MATCH}{generated.scored}"
         return dataclasses.replace(
             blank,
             variant=", ".join([*common, *parts, count]),
-            value=generated["exact_match"],
-            base=scorer.generated_base.get("exact_match"),
-            digest=generated["digest"],
+            value=generated.exact_match,
+            base=scorer.generated_base.exact_match if scorer.generated_base else None,
+            digest=generated.questions.digest,
+            chats=generated.questions.chats,
         )
 
-    scores = []
+    scores: list[Score] = []
+    if not scorer.has_loss:
+        return scores
     for codec in _list_shown_codecs(request, config.plan):
         parts = [] if codec == OFF else [f"codec {codec}"]
         if config.train.dpo and config.data.is_whole:  # Its own validation has no other loss.
             parts.append(f"DPO{stored_scores.NAMED_LOSS}")
         scores.append(make_loss(parts, scorer.tuned[codec], scorer.base))
-    if scorer.generated:
+    if scorer.generated and scorer.generated.scored:
         scores.append(make_matches([], scorer.generated))
     for export in scorer.exports:
         base = "" if request.merge_into == HELD else f" on the {request.merge_into} base"
         parts = [f"{export.dtype} export{base}"]
         scores.append(make_loss(parts, export.evaluation, scorer.base))
-        if export.generated:
+        if export.generated and export.generated.scored:
             scores.append(make_matches(parts, export.generated))
     return scores
 
@@ -600,8 +642,13 @@ def _list_notes(scorer: _Scorer, config: Config, data: Data) -> list[str]:
     if explanation and not scorer.may_be_trained:  # It calls the samples held out.
         lines.append(explanation)
     if scorer.generated:
-        lines += exact_match.format_result(scorer.generated)
+        lines += scorer.generated.describe()
+    if scorer.generated_base:
+        lines.append(f"the answers of the base are in {scorer.generated_base.file.path}")
     for export in scorer.exports:
+        if export.generated:
+            path = export.generated.file.path
+            lines.append(f"the answers of the {export.dtype} export are in {path}")
         lines += export.describe_divergence()
     for codec in _list_shown_codecs(request, config.plan):
         plan = forward_text(build_eval_plan(config.plan, codec))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import gc
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +14,23 @@ from thinwire import ranks
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ResolvedConfig
 from thinwire.app.config.requests import EvalRequest, OtherRun
-from thinwire.app.evaluate.evaluate import EarlierScores, evaluate_run, print_results, score_run
+from thinwire.app.evaluate.evaluate import (
+    EarlierScores,
+    Result,
+    evaluate_run,
+    print_results,
+    score_run,
+)
 from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.tasks.base import Data
 from thinwire.app.train.checkpoint import base_model
 from thinwire.app.train.checkpoint.earlier_samples import load_scored_data
 from thinwire.app.train.place import RankPlace
+from thinwire.app.train.report.page.comparison import compare_runs
+from thinwire.app.train.report.page.content import Runs
 from thinwire.models.loading import reuse_frozen_weights
 from thinwire.utils.console import status_line
-from thinwire.utils.console.screen import waiting
+from thinwire.utils.console.screen import say, waiting
 
 #: These suit a run's own data, and do not decide which process has which layers.
 _OWN_PIPELINE = ("microbatches", "microbatch_tokens", "share_prefix")
@@ -70,8 +79,27 @@ def evaluate_runs(
                     config, data = load_scored_data(config, stored.folder, None)
             job = dataclasses.replace(other.request, finds_own_data=not is_joined)
             results.append(score_run(config, data, place, stored, job, screen, earlier))
-    verdict = print_results(screen, results)
+    verdict = ""
+    if place.rank == 0:
+        folders = [run_folder.folder, *(Path(other.folder) for other in request.others)]
+        verdict = _print_comparison(screen, results, folders)
+    earlier.delete_partial_files()
     return {"runs": [result.document for result in results], "verdict": verdict}
+
+
+def _print_comparison(screen: Console, results: Sequence[Result], folders: Sequence[Path]) -> str:
+    """Print the new scores, and then the verdict of ``thinwire report``, which is returned."""
+    pages = Runs(folders).read_all()
+    states = [page["state"] for page in pages]
+    if len(pages) == len(results) and len({*states}) > 1:
+        results = [
+            dataclasses.replace(x, column=dataclasses.replace(x.column, facts={"state": state}))
+            for x, state in zip(results, states, strict=True)
+        ]
+    print_results(screen, results)
+    verdict = compare_runs(pages).verdict
+    say(screen, verdict)
+    return verdict
 
 
 def _fit_to_processes(other: OtherRun, first: ResolvedConfig, place: RankPlace) -> ResolvedConfig:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire import ranks
 from thinwire.app.config.config import QUANTIZED, Config, ConfigError
 from thinwire.app.config.requests import HELD, OFF, EvalRequest
+from thinwire.app.evaluate.answers import Answers
 from thinwire.app.planning.waiting import wait_for_all_ranks
 from thinwire.app.runs.checkpoint.latest import LatestCheckpoint
 from thinwire.app.train.build import Run
@@ -31,13 +32,13 @@ class ExportScore:
     dtype: str
     evaluation: Evaluation
     divergence: Divergence | None
-    generated: dict[str, Any]
+    generated: Answers | None
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self, with_answers: bool) -> dict[str, Any]:
         """Return an entry for the ``scores`` of ``--json``."""
         entry = {"split": self.request.split, "model": "export", "codec": OFF, "plan": "raw"}
         entry |= {"dtype": self.dtype, "merge_into": self.request.merge_into}
-        generated = {"generated": self.generated} if self.generated else {}
+        generated = {"generated": self.generated.to_json(with_answers)} if self.generated else {}
         kl = self.divergence and self.divergence.kl
         return {**entry, **self.evaluation.scores, "kl": kl, **generated}
 

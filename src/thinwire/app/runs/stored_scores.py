@@ -35,6 +35,7 @@ class Score:
         digest: A hash of the scored tokens, their loss mask and the images. Only scores with equal
             digests are ranked against each other. It is empty if the tokens are not known.
         trained: The number of scored records that the run has trained on.
+        chats: For exact matches, the number of chats whose answers were generated.
         shares, base_shares: Further metrics, such as accuracy, of the run and of its base model.
     """
 
@@ -49,6 +50,7 @@ class Score:
     base: float | None = None
     digest: str = dataclasses.field(kw_only=True)
     trained: int = 0
+    chats: int = 0
     shares: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
     base_shares: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
 

@@ -40,6 +40,7 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
         system=data.system or "",
         images=_wants_images(config),
         copied_from=data.copied_from,
+        unanswered=bool(data.unanswered) and not config.train.dpo,
     )
     names = tuple(classes or ())
     return Request(

@@ -20,7 +20,7 @@ from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.app.tasks.replies import ReplyReader
 from thinwire.app.train.build import Run
 from thinwire.models import TextGenerator
-from thinwire.models.generate.batches import answer_batch, group_prompts
+from thinwire.models.generate.batches import iter_answers
 from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.network.tls.group import make_transport
 from thinwire.utils.console.screen import say
@@ -39,6 +39,8 @@ class _ChainedStages(nn.Module):
         self.stages: Any = nn.ModuleList(stages)
         self.config = getattr(stages[0], "config", None)
         self.images = getattr(stages[0], "images", None)
+        self.whole_class = stages[0].whole_class
+        self.model_config = stages[0].model_config
 
     def new_cache(self) -> tuple[Any, ...]:
         return tuple(stage.new_cache() for stage in self.stages)
@@ -63,6 +65,12 @@ def why_cannot_generate(run: Run) -> str | None:
     except ValueError as error:
         return str(error)
     return None
+
+
+def get_max_length(run: Run) -> int:
+    """Return the most tokens that a prompt and its answer may have."""
+    stage: Any = run.stages[0]
+    return getattr(stage.model_config.get_text_config(), "max_position_embeddings", 1 << 30)
 
 
 def report_missing_cache(stages: Sequence[Any], screen: Console) -> None:
@@ -91,10 +99,6 @@ class Answerer:
             self._transport = tw.MemoryTransport()
         else:
             self._transport = make_transport(run.place.pipeline_ranks, self._timeout)
-        stage: Any = run.stages[0]
-        config = stage.model_config.get_text_config()
-        #: The most tokens that a prompt and its answer may have.
-        self.max_length: int = getattr(config, "max_position_embeddings", 1 << 30)
 
     @contextlib.contextmanager
     def open_generator(self) -> Iterator[TextGenerator | None]:
@@ -128,7 +132,7 @@ def iter_replies(
     lengths: Sequence[int],
     is_cut: Callable[[int, ReplyReader], bool],
 ) -> Iterator[tuple[int, ReplyReader]]:
-    """Answer prompts in batches, and yield the number of each with its finished reply.
+    """Answer prompts in batches, and yield the number of each with its reply once that ends.
 
     Args:
         generator: The first rank's generator.
@@ -145,7 +149,6 @@ def iter_replies(
         readers[number].add_token(tokens[-1])
         return is_cut(number, readers[number]) or readers[number].has_ended
 
-    for batch in group_prompts(prompts, lengths, generator.count_batch_positions()):
-        for number in answer_batch(generator, batch, is_done):
-            readers[number].finish()
-            yield number, readers.pop(number)
+    for number, _ in iter_answers(generator, prompts, lengths, is_done):
+        readers[number].finish()
+        yield number, readers.pop(number)

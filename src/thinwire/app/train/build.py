@@ -345,6 +345,12 @@ def _check_sample_counts(config: Config, data: Data, samples: Splits) -> None:
             raise error from None
 
 
+def _list_shown_images(config: Config, data: Data, is_trained: bool) -> list[int]:
+    if data.images and config.data.unanswered:  # Questions are in no sample.
+        return [*range(len(data.images.table))]
+    return data.list_images(is_trained)
+
+
 def _check_samples(config: Config, data: Data, samples: Splits, is_trained: bool) -> None:
     """Refuse data with too few samples, or with nothing to predict in them."""
     if is_trained:
@@ -355,6 +361,8 @@ def _check_samples(config: Config, data: Data, samples: Splits, is_trained: bool
             f"{purpose} needs a validation loss, but nothing is held out; set --data.validation, "
             "as 0.05"
         )
+    if config.data.unanswered:  # Questions have nothing to predict.
+        return
     for purpose, split in (("train", samples.training), ("validate", samples.validation)):
         chunks = torch.arange(len(split)).split(_SCAN_CHUNK)
         if len(split) and not any(map(split.count_targets, chunks)):
@@ -408,7 +416,7 @@ def build_run(
     typical = samples.training if is_trained else (samples.validation or samples.test)
     microbatching = Microbatching.from_config(config, model, place.data_shard, typical)
     # Images go first, since references take the disk space that is left.
-    shown = data.list_images(is_trained)
+    shown = _list_shown_images(config, data, is_trained)
     encoding = encode_images(config, data.images, shown, model, place) if data.images else None
     sampler = build_sampler(config, task, samples.training)
     count = _count_seen_samples(config, sampler, samples.training)

@@ -15,7 +15,7 @@ from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.pretrained.chats.asking import Asker
 from thinwire.app.tasks.pretrained.texts import Texts
 from thinwire.app.tasks.replies import ReplyReader
-from thinwire.app.train.answering import Answerer, iter_replies, why_cannot_generate
+from thinwire.app.train.answering import Answerer, get_max_length, iter_replies, why_cannot_generate
 from thinwire.app.train.build import Run
 from thinwire.app.train.evaluation import evaluate, try_float16
 from thinwire.models import TextGenerator
@@ -101,7 +101,7 @@ class BeforeAfterAnswers:
             assert isinstance(run.data, Texts)
             texts = [example.text for example in run.data.examples]
             prompts = [example.ids for example in run.data.examples]
-            replies = _generate_replies(generator, self._asker, prompts, self._answerer.max_length)
+            replies = _generate_replies(generator, self._asker, prompts, get_max_length(run))
         return dict(zip(texts, replies, strict=True))
 
 

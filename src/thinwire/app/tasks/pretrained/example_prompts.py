@@ -14,8 +14,8 @@ from thinwire.app.data.record import Record
 from thinwire.app.tasks.batches import spaced_indices
 from thinwire.app.tasks.limits import sample_limits
 from thinwire.app.tasks.pretrained.parts import TextSplit
-from thinwire.app.tasks.pretrained.preferences.tokens import extract_pair_prompt
-from thinwire.app.tasks.pretrained.prompts import Prompt, extract_prompt
+from thinwire.app.tasks.pretrained.preferences.tokens import iter_prompts
+from thinwire.app.tasks.pretrained.prompts import Prompt
 from thinwire.app.tasks.pretrained.screening import keep_usable
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
@@ -79,7 +79,7 @@ def pick_examples(
 def _list_prompts(
     config: Config, tokenizer: Tokenizer, records: Sequence[Record], defaults: Mapping[str, Any]
 ) -> list[Prompt]:
-    """Return some chats up to their first answer, or the beginnings of some texts.
+    """Return some chats up to the first answer that counts, or the beginnings of some texts.
 
     Short ones come first, since all their logits are computed. Chats that have the template's
     ``defaults`` are preferred, since a chat program asks with these.
@@ -91,13 +91,11 @@ def _list_prompts(
     ]
     prompts: list[Prompt] = []
     for record in usual if len(usual) >= count else candidates:
-        if record.rejected is not None:
-            prompts += filter(None, [extract_pair_prompt(record, tokenizer)])
-        elif isinstance(record.content, str):
+        if isinstance(record.content, str) and record.rejected is None:
             start = dataclasses.replace(record, content=record.content[:_ENOUGH])
             prompts += _cut_beginnings(tokenizer, [tokenizer.encode_for_lm([start], "all").ids])
-        elif (prompt := extract_prompt(record, tokenizer, config.data.loss)) is not None:
-            prompts.append(prompt)
+        else:
+            prompts += itertools.islice(iter_prompts(record, tokenizer, config.data.loss), 1)
     return sorted(prompts, key=lambda prompt: max(len(prompt.ids), _SHORT))
 
 

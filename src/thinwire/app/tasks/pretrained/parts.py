@@ -208,6 +208,11 @@ class SplitBuilder:
             tokens, sizes = tokenize_tagged(self.tokenizer, records, self.classes, self.context)
             self._record_truncated(records, sizes)
             return TextSplit(tokens, places=compress_locations(records))
+        if self.config.data.unanswered and records:
+            first = records[0]
+            records = [record for record in records if not record.is_question]
+            if not records:
+                return self._build_without_targets(first)
         if not self.classes:
             tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss, self.context)
             self.tally = self.tally + tokens.tally
@@ -218,6 +223,13 @@ class SplitBuilder:
             tokens = _strip_padding(tokens, self.pad_id)
         labels = torch.tensor(list(map(self.class_index, records)))
         return TextSplit(tokens, labels, compress_locations(records))
+
+    def _build_without_targets(self, question: Record) -> TextSplit:
+        """Return a sample that stands for a file of questions, since stages are built for one."""
+        ids = self.tokenizer.encode_for_lm([question], "all").ids
+        ids = ids[: self._truncate(question, ids)]
+        mask = torch.zeros(len(ids), dtype=torch.bool)
+        return TextSplit(Tokens(ids, torch.tensor([0, len(ids)]), mask))
 
     def pack_split(self, split: TextSplit) -> TextSplit:
         """Return a split with its ``spans``, if texts are packed."""

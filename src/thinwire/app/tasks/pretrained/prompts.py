@@ -5,13 +5,13 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
-from thinwire.app.data.conversations import ASSISTANT, USER, is_learned
+from thinwire.app.data.conversations import ASSISTANT, USER
 from thinwire.app.data.record import Record
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 
 class Prompt(NamedTuple):
-    """A chat's last message before its first answer, and the tokens before and of that answer."""
+    """The message before an answer, and the tokens before and of that answer."""
 
     text: str
     ids: list[int]
@@ -30,29 +30,33 @@ def find_answers(record: Record) -> list[int]:
     return answers[:1] + [at for at in answers[1:] if roles[at - 1] == USER]
 
 
-def extract_prompt(record: Record, tokenizer: Tokenizer, loss: str = "completion") -> Prompt | None:
-    """Return a record's first answer that is learned, and the prompt that is sent for it.
+def extract_prompt(record: Record, place: int, tokenizer: Tokenizer, loss: str) -> Prompt | None:
+    """Return the answer at ``place`` of a chat with its prompt; None if that has no token.
 
-    Where a run with this ``data.loss`` uses no chat template, the prompt is as it was trained.
-    Returns None if the record has no answer to a prompt.
+    The place behind the last message has no answer. Where a run with this ``data.loss`` uses no
+    chat template, the prompt is as it was trained.
     """
-    answers = [at for at in find_answers(record) if is_learned(record.content[at])]
-    if not answers:
-        return None
-    end = answers[0]
     record = tokenizer.pin_mode(record)  # Its later answers count for that too.
-    chat = dataclasses.replace(record, content=record.content[: end + 1])
-    is_completion = record.exchange and loss == "completion"
-    tokens = tokenizer.encode_for_lm([chat], "completion" if is_completion else "assistant")
-    if tokens.loss_mask is None or not tokens.loss_mask.any():
-        return None
-    last = int(tokens.loss_mask.nonzero()[-1])  # a greeting before the question counts too
-    first = last + 1 - int(tokens.loss_mask[: last + 1].flip(0).int().cumprod(0).sum())
-    ids = tokens.ids.tolist()
-    text = record.name_images(str(record.content[end - 1]["content"]))
-    prompt = ids[:first]
-    if tokenizer.uses_template(record, loss):
-        prompt = tokenizer.encode_prompt(record, end)
-        if ids[: len(prompt)] == prompt:
-            first = len(prompt)
-    return Prompt(text, prompt, ids[first : last + 1]) if prompt else None
+    text = record.name_images(str(record.content[place - 1]["content"])) if place else ""
+    if not tokenizer.uses_template(record, loss):
+        prompt, answer = _split_at_answer(record, tokenizer, ASSISTANT if loss == "all" else loss)
+        return Prompt(text, prompt, answer) if prompt else None
+    prompt = tokenizer.encode_prompt(record, place)
+    answer = []
+    if place < len(record.content):
+        # A loss on all tokens counts an answer whatever its weight is.
+        said = {key: value for key, value in record.content[place].items() if key != "weight"}
+        messages = [*record.content[:place], said]
+        chat = dataclasses.replace(record, content=messages, prompt_length=place)
+        before, answer = _split_at_answer(chat, tokenizer, ASSISTANT)
+        if (before + answer)[: len(prompt)] == prompt:
+            answer = (before + answer)[len(prompt) :]
+    return Prompt(text, prompt, answer) if prompt else None
+
+
+def _split_at_answer(chat: Record, tokenizer: Tokenizer, loss: str) -> tuple[list[int], list[int]]:
+    """Return the tokens before the last ones that a loss counts, and these."""
+    (row,) = tokenizer.encode_rows([chat], loss)
+    stop = max((at + 1 for at, counts in enumerate(row.mask) if counts), default=len(row.ids))
+    start = max((at + 1 for at, counts in enumerate(row.mask[:stop]) if not counts), default=0)
+    return row.ids[:start], row.ids[start:stop]

@@ -254,7 +254,8 @@ def _build_texts(
     _check_vocab(builder, splits.values(), training.largest_token, vocab_size)
     if validation is not None and not validation:  # The run holds nothing out.
         del splits["validate"]
-    _check_targets(builder, splits, train)
+    if not data.unanswered:
+        _check_targets(builder, splits, train)
 
     examples = pick_examples(
         config, tokenizer, train, validation, val_split, asking.arguments or {}

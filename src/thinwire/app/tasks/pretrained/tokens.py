@@ -32,7 +32,7 @@ from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.runs.stored_settings import BASE_DEFAULTS
 from thinwire.app.tasks.image_set import ImageSet
 from thinwire.app.tasks.pretrained.chats.control_tokens import ControlTokens
-from thinwire.app.tasks.pretrained.chats.encoding import ChatWriter
+from thinwire.app.tasks.pretrained.chats.encoding import ChatWriter, list_asked
 from thinwire.app.tasks.pretrained.chats.image_tokens import ImageWriter
 from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.app.tasks.pretrained.chats.rows import WHOLE, Row, WrittenChat
@@ -490,16 +490,20 @@ class Tokenizer:
             return Row(ids, [True] * len(ids) if loss == "all" else mask)
         return Row(*self._encode_chat(record, loss))
 
-    def _write_turns(self, record: Record, loss: str) -> Row | WrittenChat:
-        """Write a chat by the rule. Of a side of a pair, the answers in the prompt do not count."""
+    def list_counted_answers(self, record: Record, loss: str) -> list[int]:
+        """Return the places of the answers with a prompt that this ``data.loss`` counts."""
+        if not self.uses_template(record, loss):
+            return [len(record.content) - 1] if record.exchange else []
         unreasoned = self.find_unreasoned(record)
-        counts_from = None
-        if loss == ASSISTANT:
-            record = _mask_answers(record, {*range(record.prompt_length), *unreasoned})
-        elif loss == "completion" and record.exchange:
-            counts_from = find_completion(record.content)[0]
-        else:
-            counts_from = 0
+        record, counts_from = _apply_loss(record, loss, unreasoned)
+        with self._naming_errors(record):
+            places, _ = list_asked(*self._prepare_chat(record, record.content), counts_from)
+        return [at for at in places if at < len(record.content) and at not in unreasoned]
+
+    def _write_turns(self, record: Record, loss: str) -> Row | WrittenChat:
+        """Write a chat by the rule."""
+        unreasoned = self.find_unreasoned(record)
+        record, counts_from = _apply_loss(record, loss, unreasoned)
         template, messages = self._prepare_chat(record, record.content)
         has_mask = loss == ASSISTANT
         needs_turns = record.prompt_length or (unreasoned and not has_mask)
@@ -670,6 +674,18 @@ class Tokenizer:
 def _is_two_texts(record: Record) -> bool:
     """Return whether an exchange is a plain text and its continuation."""
     return find_completion(record.content)[1] and not record.images
+
+
+def _apply_loss(record: Record, loss: str, unreasoned: Sequence[int]) -> tuple[Record, int | None]:
+    """Return a chat with its masks, and the ``counts_from`` of ``ChatWriter.write``.
+
+    Of a side of a pair, the answers in the prompt do not count.
+    """
+    if loss == ASSISTANT:
+        return _mask_answers(record, {*range(record.prompt_length), *unreasoned}), None
+    if loss == "completion" and record.exchange:
+        return record, find_completion(record.content)[0]
+    return record, 0
 
 
 def _mask_answers(record: Record, places: Collection[int]) -> Record:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import enum
 import io
 import math
 import sys
@@ -36,13 +37,28 @@ _UNLIKE, _UNKNOWN = "other tokens", "old score"
 _EXPLANATIONS = {
     _UNLIKE: "not ranked, since the samples, their prompts or the kind of loss differ; score the "
     "runs together on another file, with one --data.system",
-    _UNKNOWN: "not ranked, since its tokens were not recorded; score it again",
+    _UNKNOWN: "not ranked, since an earlier release has taken it in another way; score it again",
 }
 _CLEAR_RISE = 0.1  # of a loss; each token is then about a tenth less likely
 _EQUAL = 1e-4  # Scores that are closer differ at most in their last shown digit.
 _WIDTH = 100  # of a row, unless a terminal has another
 _MIN_COLUMN = 16  # characters, below which a column is not wrapped
 _GAP = 2
+
+
+class Start(enum.Enum):
+    """The model that a run has begun with, and whose abilities it may have lost."""
+
+    SCRATCH = enum.auto()
+    BASE = enum.auto()
+    OTHER_RUN = enum.auto()  # No score has that model beside it.
+
+    @classmethod
+    def of_run(cls, is_pretrained: bool, continues: bool) -> Start:
+        """Return the start of a run."""
+        if continues:
+            return cls.OTHER_RUN
+        return cls.BASE if is_pretrained else cls.SCRATCH
 
 
 @dataclasses.dataclass(frozen=True)
@@ -52,6 +68,7 @@ class Column:
     name: str
     step: int
     scores: Sequence[Score]
+    start: Start
     facts: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
@@ -78,12 +95,16 @@ class ScoreTable:
 
 @dataclasses.dataclass
 class _Row:
-    """One measure on one file, with the latest score of each run that has one."""
+    """One measure on one file, with the latest score of each run that has one.
+
+    ``is_own`` says that the runs have held these samples out of their own data.
+    """
 
     file: str
     variant: str
     measure: str
-    steps: Mapping[str, int]
+    is_own: bool
+    columns: Mapping[str, Column]
     scores: dict[str, Score] = dataclasses.field(default_factory=dict)
 
     @property
@@ -125,28 +146,57 @@ class _Row:
         names = [
             name
             for name in self.list_alike()
-            if self.scores[name].step == self.steps[name]
+            if self.scores[name].step == self.columns[name].step
             and MAYBE_TRAINED not in self.scores[name].parts
         ]
         return names if len(names) > 1 else []
 
-    def list_best(self) -> list[str]:
-        """Return the best of the ranked runs; none if all are equal."""
+    def list_leaders(self) -> list[str]:
+        """Return the ranked runs with the best score; none if all are equal."""
         costs = {name: self.compute_cost(self.scores[name].value) for name in self.list_ranked()}
         lowest = min(costs.values(), default=0.0)
         best = [name for name, cost in costs.items() if cost <= lowest + _EQUAL]
         return best if len(best) < len(costs) else []
 
+    def list_best(self) -> list[str]:
+        """Return the leaders, unless they may only have forgotten least.
+
+        Another file tests what the runs were to learn only if none of them has lost on it, and the
+        leaders have clearly gained. Otherwise it favours whichever run has changed least.
+        """
+        leaders = self.list_leaders()
+        if self.is_own or all(self.columns[name].start is Start.SCRATCH for name in leaders):
+            return leaders
+        has_lost = any(map(self.is_worse_than_base, self.list_ranked()))
+        return leaders if all(map(self._has_gained, leaders)) and not has_lost else []
+
+    def _has_gained(self, name: str) -> bool:
+        score = self.scores[name]
+        if score.base is None or self.columns[name].start is Start.OTHER_RUN:
+            return False
+        # For a share, this is at least two standard errors.
+        noise = 1 / math.sqrt(score.prompts or score.samples or 1)
+        margin = _CLEAR_RISE if self.measure == _LOSS else noise
+        return self.compute_cost(score.value) < self.compute_cost(score.base) - margin
+
+    def lacks_base(self) -> bool:
+        """Return whether the base's score could show that a leader is the best."""
+        leaders = [x for x in self.list_leaders() if self.columns[x].start is Start.BASE]
+        has_ordinary_loss = not self.variant.endswith(NAMED_LOSS)
+        is_open = has_ordinary_loss and not self.list_best()
+        return is_open and any(self.scores[name].base is None for name in leaders)
+
     def is_worse_than_base(self, name: str) -> bool:
         score = self.scores.get(name)
-        if score is None or score.base is None:
+        if score is None or score.base is None or _is_outdated(score):
             return False
         margin = _CLEAR_RISE if self.measure == _LOSS else 0.0
         return self.compute_cost(score.value) > self.compute_cost(score.base) + margin
 
     def format_base(self) -> str:
         """Return the base's score, or "" unless the runs that have one agree on it."""
-        bases = [(score.base, score) for score in self.scores.values() if score.base is not None]
+        current = [score for score in self.scores.values() if not _is_outdated(score)]
+        bases = [(score.base, score) for score in current if score.base is not None]
         if not bases or any(abs(base - bases[0][0]) > _EQUAL for base, _ in bases):
             return ""
         base, score = bases[0]
@@ -154,6 +204,8 @@ class _Row:
 
     def find_obstacle(self, name: str) -> str:
         """Return the mark of a run whose tokens are not known to be those of the others, or ""."""
+        if name in self.scores and _is_outdated(self.scores[name]):
+            return _UNKNOWN
         if name not in self.scores or len(self.scores) == 1 or name in self.list_alike():
             return ""
         if UNFINISHED in self.scores[name].parts:
@@ -168,7 +220,7 @@ class _Row:
         if score is None:
             return _MISSING
         text = self.format_value(score, score.value)
-        if score.base is not None and not self.format_base():
+        if score.base is not None and (_is_outdated(score) or not self.format_base()):
             text += f" (base {self.format_value(score, score.base)})"
         marks = [self.find_obstacle(name)]
         if self.is_worse_than_base(name):
@@ -177,9 +229,14 @@ class _Row:
             marks.append("best")
         if MAYBE_TRAINED in score.parts:
             marks.append(f"trained on {score.trained:,}" if score.trained else MAYBE_TRAINED)
-        if score.step != self.steps[name]:
+        if score.step != self.columns[name].step:
             marks.append(f"at step {score.step:,}")
         return f"{text} {', '.join(filter(None, marks))}".rstrip()
+
+
+def _is_outdated(score: Score) -> bool:
+    """Return whether these are exact matches of answers that the loss need not have counted."""
+    return bool(score.prompts) and not score.digest
 
 
 def build_table(columns: Sequence[Column]) -> ScoreTable:
@@ -198,7 +255,7 @@ def build_table(columns: Sequence[Column]) -> ScoreTable:
 
 
 def _group_scores(columns: Sequence[Column]) -> list[_Row]:
-    steps = {column.name: column.step for column in columns}
+    by_name = {column.name: column for column in columns}
     scored = [(score, column.name) for column in columns for score in column.scores]
     rows: dict[tuple[str, str, str], _Row] = {}
     files: dict[str, str] = {}  # the title of each file's digest
@@ -211,7 +268,7 @@ def _group_scores(columns: Sequence[Column]) -> list[_Row]:
         plain = HELD_OUT, MAYBE_TRAINED, UNFINISHED, f"{EXACT_MATCH}{score.prompts}"
         variant = ", ".join(part for part in score.parts if part not in plain)
         for measure, measured in _iter_measures(score):
-            row = _Row(files[source], variant, measure, steps)
+            row = _Row(files[source], variant, measure, source in (HELD_OUT, VALIDATION), by_name)
             rows.setdefault((source, variant, measure), row).scores[name] = measured
     return [*rows.values()]
 
@@ -241,12 +298,7 @@ def _judge_runs(rows: Sequence[_Row], names: Sequence[str]) -> tuple[str, str]:
     plain.sort(key=lambda row: (row.measure == _LOSS, row.measure != _EXACT))
     deciding = next((row for row in plain if row.list_best()), None)
     if deciding is None:
-        for name in names:
-            if files := _list_weak_files(rows, [name]):
-                return f"{name} is worse than the base on {files}.", name
-        if compared:
-            return "The scores that can be compared are equal.", names[0]
-        return "No two scores can be compared." if rows and len(names) > 1 else "", names[0]
+        return _explain_no_best(rows, plain, names)
     best = deciding.list_best()
     ranked = deciding.list_ranked()
     verdict = f"{listed(best)} {'is' if len(best) == 1 else 'are'} best"
@@ -256,7 +308,32 @@ def _judge_runs(rows: Sequence[_Row], names: Sequence[str]) -> tuple[str, str]:
     verdict += f" ({deciding.title}: {deciding.format_value(score, score.value)})"
     if files := _list_weak_files(rows, best):
         verdict += f", but worse than the base on {files}"
-    return f"{verdict}.", best[0]
+    return f"{verdict}.{_advise_base(plain[: plain.index(deciding)], best)}", best[0]
+
+
+def _explain_no_best(
+    rows: Sequence[_Row], compared: Sequence[_Row], names: Sequence[str]
+) -> tuple[str, str]:
+    """Return the result of ``_judge_runs`` if none of the ``compared`` rows decides."""
+    verdict = ""
+    checks = dict.fromkeys(row.file for row in compared if row.list_leaders())
+    if checks:
+        verdict = (
+            f"The runs are not ranked: they can be told apart only on {listed([*checks])}, where "
+            f"the run that has changed least may lead.{_advise_base(compared, ())} "
+        )
+    for name in names:
+        if files := _list_weak_files(rows, [name]):
+            return f"{verdict}{name} is worse than the base on {files}.", name
+    if compared:
+        return verdict.strip() or "The scores that can be compared are equal.", names[0]
+    return "No two scores can be compared." if rows and len(names) > 1 else "", names[0]
+
+
+def _advise_base(rows: Sequence[_Row], best: Sequence[str]) -> str:
+    """Return a further sentence if the base's score could let one of these rows name others."""
+    row = next((x for x in rows if x.lacks_base() and x.list_leaders() != best), None)
+    return f" If {row.file} tests what they were to learn, score it with --base." if row else ""
 
 
 def _list_weak_files(rows: Sequence[_Row], names: Sequence[str]) -> str:

@@ -17,6 +17,25 @@ from thinwire.app.tasks.pretrained.chats.turns import write_turns
 _MAX_TRIALS = 1024  # results that are kept
 
 
+def list_asked(
+    template: ChatTemplate, messages: Sequence[Message], counts_from: int | None
+) -> tuple[list[int], int]:
+    """Return the places of a chat's turns, and the number of answers that have no prompt.
+
+    The arguments are those of ``ChatWriter.write``, and the places those of ``write_turns``.
+    """
+    places = [at for at, message in enumerate(messages) if is_learned(message)]
+    if counts_from is not None:
+        later = range(counts_from, len(messages))
+        places = [at for at in later if messages[at]["role"] == ASSISTANT]
+        if len(messages) - 1 not in places:
+            places.append(len(messages))
+    # A greeting before the first question may have no prompt, and is then only history.
+    question = next((at for at, message in enumerate(messages) if message["role"] == USER), 0)
+    asked = [at for at in places if at > question or template.has_prompt(messages[:at])]
+    return asked, len(places) - len(asked)
+
+
 class ChatWriter:
     """Writes chats turn by turn. The arguments are those of ``RowEncoder``."""
 
@@ -43,18 +62,10 @@ class ChatWriter:
         """
         if not self._tokenizer.is_fast:
             raise TemplateError("the tokenizer does not report the offsets of its tokens")
-        places = [at for at, message in enumerate(messages) if is_learned(message)]
-        if counts_from is not None:
-            later = range(counts_from, len(messages))
-            places = [at for at in later if messages[at]["role"] == ASSISTANT]
-            if len(messages) - 1 not in places:
-                places.append(len(messages))
-        # A greeting before the first question may have no prompt, and is then only history.
-        question = next((at for at, message in enumerate(messages) if message["role"] == USER), 0)
-        asked = [at for at in places if at > question or template.has_prompt(messages[:at])]
+        asked, num_unasked = list_asked(template, messages, counts_from)
         turns = write_turns(template, messages, asked)
         cuts_answers = template.changes_prompt_tokens
-        return WrittenChat(turns, masked, counts_from, cuts_answers, len(places) - len(asked))
+        return WrittenChat(turns, masked, counts_from, cuts_answers, num_unasked)
 
     def is_right_as_whole(
         self, template: ChatTemplate, messages: Sequence[Message], has_mask: bool

@@ -103,18 +103,34 @@ def _encode_whole_pairs(
         yield encoded
 
 
-def extract_pair_prompt(pair: Record, tokenizer: Tokenizer) -> Prompt | None:
-    """Return the prompt of a pair with its first chosen answer; None if the prompt has no token."""
+def iter_prompts(
+    record: Record, tokenizer: Tokenizer, loss: str, asking: Tokenizer | None = None
+) -> Iterator[Prompt]:
+    """Yield each answer of a record that the loss counts, with its prompt; of a pair, the chosen.
+
+    ``asking`` writes the prompts instead of ``tokenizer``, for a model that is to think otherwise.
+    """
+    asking = asking or tokenizer
+    asked = record
+    if record.rejected is not None:
+        if not tokenizer.uses_template(record, "all"):
+            yield from filter(None, [_extract_plain_prompt(record, tokenizer)])
+            return
+        asked, _ = _pin_sides(record, asking)
+        record, _ = _pin_sides(record, tokenizer)
+        loss = ASSISTANT
+    for place in tokenizer.list_counted_answers(record, loss):
+        yield from filter(None, [extract_prompt(asked, place, asking, loss)])
+
+
+def _extract_plain_prompt(pair: Record, tokenizer: Tokenizer) -> Prompt | None:
+    """Return the prompt of a pair without a chat template, and its chosen answer."""
     chosen, _ = _pin_sides(pair, tokenizer)
-    if tokenizer.writes_turns and tokenizer.uses_template(pair, "all"):
-        return extract_prompt(chosen, tokenizer, ASSISTANT)
     asked = pair.content[: pair.prompt_length]
     text = asked if isinstance(asked, str) else asked[-1]["content"]
-    prompt, ids = _encode_prompt(chosen, tokenizer), tokenizer.encode_whole(chosen)
-    start = common_prefix_length(prompt, ids)
-    if not tokenizer.uses_template(pair, "all"):
-        prompt = ids[:start]
-    return Prompt(text, prompt, ids[start:]) if prompt else None
+    ids = tokenizer.encode_whole(chosen)
+    start = common_prefix_length(_encode_prompt(chosen, tokenizer), ids)
+    return Prompt(text, ids[:start], ids[start:]) if start else None
 
 
 def _pin_sides(pair: Record, tokenizer: Tokenizer) -> list[Record]:
