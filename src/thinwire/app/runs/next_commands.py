@@ -40,7 +40,8 @@ def suggest_resume(folder: Path) -> Suggestion:
     """Return the command that resumes a run on as many machines as it had. Raises ConfigError."""
     run = StoredRun(folder)
     machines = run.read_config().machines or 1
-    address = (run.info.given or {}).get("address")
+    given = run.info.given
+    address = given.get("address") if given else None
     purpose = "to resume the run"
     words = [run.resume_command]
     if machines > 1 and run.has_invited:
