@@ -194,7 +194,7 @@ def test_a_model_is_held_in_the_first_type_that_fits(home, monkeypatch, share, n
     assert not folder.exists()
 
 
-def run_on_two_machines(home, *words):
+def run_on_two_machines(home, *words, may_leave=("thinwire-received",)):
     """Return the JSON document of a command that a machine with an empty folder joins."""
     second = home.with_name("second")
     second.mkdir()
@@ -206,7 +206,7 @@ def run_on_two_machines(home, *words):
             process = cluster.enter_context(forks.Fork(partial(forks.command, line), folder, more))
         out, err = process.communicate(100)
     assert process.returncode == 0, err
-    assert {path.name for path in second.iterdir()} <= {"thinwire-received"}
+    assert {path.name for path in second.iterdir()} <= {*may_leave}
     return json.loads(out)
 
 
@@ -217,6 +217,13 @@ def test_two_machines_answer_without_a_run(home, name):
     ((text, _),) = expected_turns(home, [QUESTION], "" if is_base else SYSTEM, is_base)
     document = run_on_two_machines(home, "generate", name, *(ASK if is_base else ASK_AS_TRAINED))
     assert (document["text"], document["stages"]) == (text, 2)
+
+
+@pytest.mark.long
+def test_two_machines_ask_a_run_as_it_was_trained(home):
+    ((text, _),) = expected_turns(home, [QUESTION], SYSTEM, False)
+    document = run_on_two_machines(home, "generate", "run", *ASK_AS_TRAINED, may_leave=["runs"])
+    assert document["text"] == text
 
 
 @pytest.mark.long
