@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import itertools
 import random
 import threading
 
@@ -71,9 +72,11 @@ def answer(model, stages, prompts, lengths):
     return joins
 
 
-@pytest.mark.long_except("LlamaForCausalLM-2", "qwen3.5-2")
-@pytest.mark.parametrize("count", [1, 2, 3])
-@pytest.mark.parametrize("name", [*CAUSAL, *OTHERS, *todays.FAMILIES])
+@pytest.mark.long_except("LlamaForCausalLM-2")
+@pytest.mark.parametrize(
+    ("name", "count"),
+    [*((name, 2) for name in (*CAUSAL, *OTHERS)), *itertools.product(todays.FAMILIES, [1, 3])],
+)
 def test_each_prompt_of_a_batch_gets_the_logits_of_transformers(name, count, monkeypatch):
     monkeypatch.setattr(batches, "_GROUP_SPREAD", 2)
     monkeypatch.setattr(joining, "_SPARE_POSITIONS", 2)

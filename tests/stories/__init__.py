@@ -10,7 +10,7 @@ message, and each line of a document, ends with a mark: a token that occurs nowh
 targets of the steps tell how often it was trained. A dry story has the data of the whole one.
 
 ``choices`` draws a story, ``models`` and ``files`` write its ``inputs``, and ``dry`` or
-``commands`` run it, with the ``taps`` that fill its ``log``. ``ledger``, ``refusals`` and
-``references`` judge it, and ``sequels``, ``asking`` and ``independence``, with its ``edits`` of
-the base, have the later commands. ``play`` joins all these.
+``commands`` run it, with the ``taps`` that fill its ``log``. ``ledger``, ``refusals``,
+``references`` and ``questions`` judge it, and ``sequels``, ``asking`` and ``independence``, with
+its ``edits`` of the base, have the later commands. ``play`` joins all these.
 """

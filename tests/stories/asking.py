@@ -136,7 +136,7 @@ def _to_plain(inputs, ids):
 
 def _evaluate(run, model, has_base):
     base = ["--base"] if has_base else []
-    return run.terminal.type("eval", model, "asked.jsonl", "--generate", *base, "--json")
+    return run.terminal.type("eval", model, "asked.jsonl", "--tokens=2", *base, "--json")
 
 
 def _generate(run, model):

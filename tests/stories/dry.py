@@ -24,8 +24,10 @@ _EPOCHS = 3
 _ADAPTER = ["--lora.targets=q_proj", "--lora.tokens=none"]
 
 
-def draw_batches(words, folder, is_large):
+def draw_batches(words, folder, is_large, check=lambda *_: None):
     """Return a summary and a log like a run's, and write its tokenizer to ``run/adapter``.
+
+    ``check`` gets the settings, the data, that log and a temporary folder.
 
     Raises:
         RefusedError: The command would refuse to begin.
@@ -54,6 +56,7 @@ def draw_batches(words, folder, is_large):
             raise BrokenClaimError(f"a run that has begun reaches its end: {error}") from None
         (folder / "run").mkdir()
         task.save_base_files(config, data, folder / "run")
+        check(config, data, log, scratch)
         (folder / "run" / "model").rename(folder / "run" / "adapter")
 
     left_out = [dataclasses.asdict(thing) for thing in data.left_out]

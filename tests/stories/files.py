@@ -34,6 +34,12 @@ class Record:
     def is_plain(self):
         return self.kind in ("document", "texts")
 
+    @property
+    def messages(self):
+        """The messages in all columns of its row."""
+        names = ("messages", "prompt", "chosen", "rejected")
+        return [message for name in names for message in self.row.get(name, ())]
+
     def __repr__(self):
         return f"{self.file}:{self.line}"
 
@@ -58,6 +64,15 @@ class Mark:
     @property
     def is_learned(self):
         return self.role in ("answer", "thought", "text")
+
+    @property
+    def is_thought(self):
+        """Whether it ends the reasoning of a message, which need not be learned."""
+        return any(self.token in x.get("reasoning_content", "") for x in self.record.messages)
+
+    @property
+    def is_rejected(self):
+        return self.token in str(self.record.row.get("rejected"))
 
     def __repr__(self):
         return f"{self.role}{self.token} of {self.record}"

@@ -2,11 +2,12 @@
 
 import contextlib
 import dataclasses
+import functools
 import os
 import shlex
 import traceback
 
-from tests.stories import dry, references, sequels
+from tests.stories import dry, questions, references, sequels
 from tests.stories.choices import Story, draw_asking_story, draw_story
 from tests.stories.commands import Terminal
 from tests.stories.inputs import Inputs
@@ -66,10 +67,11 @@ def play_story(mode, seed, folder):
 
 
 def _play_dry(inputs, report):
-    words = [*inputs.model_and_data, *inputs.options]
+    words = [*inputs.model_and_data, *inputs.options, "--train.examples=3"]
     report.lines.append(shlex.join(["thinwire", "finetune", *words]))
     with _judge(inputs, report, _START):
-        output = dry.draw_batches(words, inputs.folder, inputs.story.is_large)
+        check = functools.partial(questions.check_answers, inputs)
+        output = dry.draw_batches(words, inputs.folder, inputs.story.is_large, check)
         _check_samples(inputs, output.document, output.log)
 
 

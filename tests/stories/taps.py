@@ -48,7 +48,7 @@ class Tap:
             large.TOKENIZED = SMALL_LIMIT
         train_step = Trainer.train_step
         evaluate_batch = build.Run.evaluate_batch
-        open_texts = TextGenerator.open_texts
+        announce_prompts = TextGenerator.announce_prompts
 
         def train_and_log(trainer, number, batch, *arguments, **options):
             run = trainer.run
@@ -63,12 +63,12 @@ class Tap:
                 self._log_batch(run, batch, "val" if samples is run.samples.validation else "test")
             return evaluate_batch(run, batch, samples, codec)
 
-        def open_and_log(generator, texts, *arguments, **options):
+        def announce_and_log(generator, prompts, max_tokens):
             with self.prompts.open("a") as file:
-                file.writelines(f"{ids}\n" for ids in texts.tolist())
-            return open_texts(generator, texts, *arguments, **options)
+                file.writelines(f"{[*ids]}\n" for ids in prompts)
+            return announce_prompts(generator, prompts, max_tokens)
 
-        TextGenerator.open_texts = open_and_log
+        TextGenerator.announce_prompts = announce_and_log
         Trainer.train_step = train_and_log
         build.Run.evaluate_batch = evaluate_and_log
 

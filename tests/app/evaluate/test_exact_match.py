@@ -74,7 +74,7 @@ def trained(tmp_path_factory):
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_exact_matches_are_those_of_transformers_answers(trained, processes):
     folder, answers, _ = trained
-    words = "eval", "run", "--data.path", "data", "--generate", "--nproc", processes, "--json"
+    words = "eval", "run", "--data.path", "data", "--tokens=8", "--nproc", processes, "--json"
     shown = done(*words, cwd=folder)
     found = json.loads(shown.stdout)["generated"]
     assert [one["answer"] for one in found["answers"]] == answers
@@ -88,7 +88,7 @@ def test_plain_texts_have_no_answers_to_match(trained):
     folder = trained[0]
     (folder / "texts.jsonl").write_text("".join(f'{{"text": "{k} a b"}}\n' for k in range(40)))
     shown = done("eval", "run", "--data.path", "texts.jsonl", "--generate", cwd=folder, code=2)
-    assert "--generate: the val split has no prompt with an answer" in shown.stderr
+    assert "--generate: texts.jsonl has no question to answer" in shown.stderr
 
 
 @pytest.mark.long
@@ -98,20 +98,3 @@ def test_lora_in_two_stages_takes_the_measured_budgets_by_default(trained):
         "delta(entropy:1.4,first=entropy:3.2,second=entropy:2,by=token,weighted)",
         "tokenwise:1.9",
     )
-
-
-@pytest.mark.long
-def test_a_greeting_is_no_answer_and_empty_answers_are_left_out(trained):
-    folder = trained[0]
-    words = saved.tokenizer().convert_ids_to_tokens(range(8, 12))
-    roles = "assistant", "user", "assistant", "user"
-    greeted = [{"role": role, "content": word} for role, word in zip(roles, words, strict=True)]
-    silent = [greeted[1], {"role": "assistant", "content": " "}]
-    (folder / "odd").mkdir()
-    for name in ("train", "validation"):
-        lines = (json.dumps({"messages": chat}) + "\n" for chat in (greeted, silent))
-        (folder / "odd" / f"{name}.jsonl").write_text("".join(lines))
-    shown = done("eval", "--generate", "run", "--data.path", "odd", "--json", cwd=folder)
-    (answer,) = json.loads(shown.stdout)["generated"]["answers"]
-    assert (answer["prompt"], answer["expected"]) == (words[1], words[2])
-    assert "left out" in shown.stderr

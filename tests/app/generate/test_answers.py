@@ -76,23 +76,23 @@ def run(folder, answers):
 
 @pytest.fixture(scope="module")
 def scored(run):
-    document, shown = evaluate(run, "--codec=off", "--prompts=3")
+    document, shown = evaluate(run, "--codec=off", "--prompts=3", "--json")
     return document["generated"], shown
 
 
-def test_the_first_prompts_with_an_answer_are_answered_as_by_transformers(scored, answers):
+def test_the_first_prompts_are_answered_as_by_transformers(scored, answers):
     found = [(one["prompt"], one["answer"]) for one in scored[0]["answers"]]
-    assert found == [(QUESTIONS[k], answers[k]) for k in (0, 1, 3)]
+    assert found == [(QUESTIONS[k], answers[k]) for k in range(3)]
 
 
 def test_exact_matches_are_counted_with_their_standard_error(scored):
-    counts = {name: value for name, value in scored[0].items() if name not in ("answers", "digest")}
-    share = {"exact_match": 2 / 3, "standard_error": math.sqrt(2 / 27)}
-    assert counts == pytest.approx({"prompts": 3, "matches": 2, "left_out": 1, **share})
+    expected = {"prompts": 3, "scored": 2, "matches": 1, "left_out": 0}
+    expected |= {"exact_match": 1 / 2, "standard_error": math.sqrt(1 / 8)}
+    assert {name: scored[0][name] for name in expected} == pytest.approx(expected)
 
 
 def test_the_score_is_shown_with_the_first_mismatch(scored, answers):
-    assert "exact match  2/3" in scored[1]
+    assert "exact match  1/2" in scored[1]
     assert f"'blue' gave '{answers[1]}' instead of 'red {answers[1]}'" in scored[1]
 
 

@@ -12,6 +12,7 @@ from thinwire.app.runs.stored_scores import HELD_OUT, SCORES, Score, append_scor
 
 SCORE = Score("data/other.jsonl", "abc", 6, 60, "", 9, 1.0, value=0.9, base=0.88, digest="tokens")
 MATCHES = {"file": "test.jsonl", "sha256": "test", "variant": "exact match of 12", "base": 0.0}
+PRETRAINED = '[model]\npath = "base"\n'
 
 
 def make_run(folder, started, loss=1.0, typed=None, chosen="", scores=(), data=None):
@@ -88,17 +89,68 @@ def test_rows_fit_the_screen_and_nothing_is_cut(tmp_path, report, count):
 
 
 def test_exact_matches_are_counts_and_decide_before_losses(tmp_path, report):
-    make_run(tmp_path / "one", 1, loss=1.2, scores=[{}, MATCHES | {"value": 1 / 12}])
-    make_run(tmp_path / "two", 2, loss=1.5, scores=[{"value": 4.5}, MATCHES | {"value": 1.0}])
+    make_run(tmp_path / "one", 1, 1.2, None, PRETRAINED, [{}, MATCHES | {"value": 1 / 12}])
+    make_run(tmp_path / "two", 2, 1.5, None, PRETRAINED, [{"value": 4.5}, MATCHES | {"value": 1.0}])
     out = report().out
     assert out.split()[:3] == ["base", "one", "two"]
     assert read_row(out, "test.jsonl, exact match") == ["0/12", "1/12", "12/12 best"]
-    assert read_row(out, "other.jsonl, loss") == ["0.8800", "0.9000 best", "4.5000 worse than base"]
+    assert read_row(out, "other.jsonl, loss") == ["0.8800", "0.9000", "4.5000 worse than base"]
     document = json.loads(report("--json").out)
     verdict = (
         "two is best (test.jsonl, exact match: 12/12), but worse than the base on other.jsonl."
     )
     assert [run["verdict"] for run in (document, *document["runs"])] == [verdict, "", verdict]
+
+
+@pytest.mark.parametrize("is_validated", [False, True])
+@pytest.mark.parametrize(
+    ("changes", "idle", "learned", "chosen"),
+    [
+        ({}, 0.88, 4.5, ""),
+        ({}, 0.85, 0.9, ""),
+        ({}, 0.5, 4.5, ""),
+        ({"base": None}, 0.88, 4.5, ""),
+        (MATCHES | {"base": 1.0}, 1.0, 0.0, ""),
+        (MATCHES | {"base": None}, 1.0, 0.0, ""),
+        (MATCHES | {"base": 0.5}, 7 / 12, 0.5, ""),
+        (MATCHES, 1.0, 0.5, '[lora]\nadapter = "earlier"'),
+    ],
+)
+def test_a_check_for_forgetting_makes_no_run_the_best(
+    tmp_path, report, is_validated, changes, idle, learned, chosen
+):
+    for name, loss, value in ("idle", 3.0, idle), ("learned", 0.1, learned):
+        data = {"sha256": "same" if is_validated else name}
+        scores = [changes | {"value": value}]
+        make_run(tmp_path / name, loss, loss, None, PRETRAINED + chosen, scores, data)
+    verdict = json.loads(report("--json").out)["verdict"]
+    beginning = "learned is best (validation loss" if is_validated else "The runs are not ranked"
+    assert verdict.startswith(beginning)
+    assert ("--base" in verdict) == (
+        changes.get("base", 0) is None and ("variant" in changes or not is_validated)
+    )
+
+
+@pytest.mark.parametrize(("chosen", "base"), [(PRETRAINED, 3.0), ("", None)])
+def test_a_file_that_shows_what_was_learned_ranks_runs_on_other_data(
+    tmp_path, report, chosen, base
+):
+    for name, value in ("one", 2.0), ("two", 1.0):
+        scores = [{"value": value, "base": base}]
+        make_run(tmp_path / name, value, 1.0, None, chosen, scores, {"sha256": name})
+    assert "two is best (other.jsonl, loss: 1.0000)." in report().out
+
+
+def test_exact_matches_of_an_earlier_release_are_not_ranked(tmp_path, report):
+    for name, loss, value in ("one", 1.0, 0.5), ("two", 2.0, 1.0), ("three", 3.0, 0.25):
+        make_run(tmp_path / name, loss, loss, scores=[MATCHES | {"value": value, "base": 0.75}])
+        if name != "three":
+            fields = json.loads((tmp_path / name / SCORES).read_text())
+            del fields["chats"]
+            (tmp_path / name / SCORES).write_text(json.dumps(fields))
+    out = report().out
+    assert read_row(out, "test.jsonl, exact match")[:2] == ["9/12", "6/12 (base 9/12) old"]
+    assert "one is best (validation loss: 1.0000)." in out
 
 
 @pytest.mark.parametrize(

@@ -214,14 +214,16 @@ def _generate_missing(
         say(screen, f"continuing after {done:,} of {len(questions):,} answers in {file.partial}")
     prompts = [questions[number].ids for number in numbers]
     limits = [questions[number].limit for number in numbers]
+    bar = Bar("generating", sum(limits))
 
     def is_cut(index: int, reader: ReplyReader) -> bool:
+        bar.advance()
         return len(reader.tokens) >= limits[index]
 
-    with Bar("generating", len(numbers)) as bar:
+    with bar:
         for index, reader in iter_replies(generator, asker, prompts, limits, is_cut):
             file.append(_build_line(numbers[index], questions[numbers[index]], reader))
-            bar.advance()
+            bar.advance(limits[index] - len(reader.tokens))
 
 
 def _build_line(number: int, question: Question, reader: ReplyReader) -> dict[str, Any]:

@@ -39,8 +39,6 @@ class BeforeAfterAnswers:
         if isinstance(run.data, Texts):  # ``thinwire chat`` begins with it.
             # Training on documents does not change how a continued adapter is asked.
             folder.update_info(system=run.data.system or run.config.data.system or "")
-            if run.data.has_pairs:  # Their data.loss does not tell whether they are chats.
-                folder.update_info(chats=run.data.arguments is not None)
         if not run.config.train.examples:
             return
         reason = why_cannot_generate(run)

@@ -15,7 +15,7 @@ from tests.app.tasks.pretrained import askers
 from tests.models import todays
 from thinwire.app.config import by_name
 from thinwire.app.config.requests import GenerateRequest
-from thinwire.app.evaluate import exact_match
+from thinwire.app.evaluate import answer_file, answers, questions
 from thinwire.app.generate import conversation, generate
 from thinwire.app.generate.reply_printer import ReplyPrinter
 from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
@@ -250,10 +250,14 @@ def test_a_thought_does_not_take_the_tokens_of_an_example_unnoticed(length, show
 
 
 @pytest.mark.parametrize(("length", "is_exact"), [(100, True), (1000, False)])
-def test_an_answer_matches_after_another_thought(length, is_exact):
+def test_an_answer_matches_after_another_thought(length, is_exact, tmp_path):
     tokenizer, _, asker = build_asker("qwen3")
     generator = script_model(think_and_answer(tokenizer, length))
     prompt = Prompt("Where to?", [0], think_and_answer(tokenizer, 5))
-    (result,) = exact_match._generate_answers(generator, [prompt], asker, 4096)
+    expected = questions._read_expected(prompt, asker)
+    question = questions.Question("", "{}", prompt.text, prompt.ids, expected, limit=300)
+    file = answer_file.AnswerFile([tmp_path], "answers", 1)
+    answers._generate_missing(generator, asker, [question], file, screen=None)
+    (result,) = answer_file.iter_answers(file.partial)
     assert (result["expected"], result["exact"]) == (ANSWER, is_exact)
     assert result["is_cut_in_thought"] != is_exact

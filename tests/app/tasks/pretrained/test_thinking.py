@@ -147,7 +147,7 @@ def test_mixed_chats_keep_their_modes_and_most_decide_the_default(source: str) -
 def test_a_held_out_chat_without_reasoning_is_asked_as_training_asked(source: str) -> None:
     ours = Tokenizer(source, QWEN)
     asking = ask(ours, KINDS["reasoning"])
-    prompt = extract_prompt(records_of(KINDS["plain"])[0], ours, "assistant")
+    prompt = extract_prompt(records_of(KINDS["plain"])[0], 1, ours, "assistant")
     assert prompt is not None
     assert prompt.ids == exported_prompt(ours, asking, said("Q1"))
     assert ours.hf.decode(prompt.answer) == "</think>\n\nA1<|im_end|>\n"
@@ -202,7 +202,7 @@ def test_a_prompt_that_training_never_shows_is_named_and_asked(source: str) -> N
     asking = ask(ours, KINDS["plain"])
     assert MISMATCH in asking.notes[0]
     assert "a.jsonl line 1" in asking.notes[0]
-    prompt = extract_prompt(records_of(KINDS["plain"])[0], ours, "assistant")
+    prompt = extract_prompt(records_of(KINDS["plain"])[0], 1, ours, "assistant")
     assert prompt is not None
     assert prompt.ids == exported_prompt(ours, asking, said("Q1"))
 

@@ -110,10 +110,10 @@ def add_score_digest(score: Any) -> dict[str, Any]:
     2b6fd98b has recorded no tokens. The releases up to 530b505b have generated a chat's first
     answer, whether the loss counted it or not.
     """
-    score = {"digest": "", **score}
-    if "exact match" in str(score.get("variant")) and "chats" not in score:
-        score["digest"] = ""
-    return score
+    fields = {"digest": "", **score}
+    if "exact match" in str(fields.get("variant")) and "chats" not in fields:
+        fields["digest"] = ""
+    return fields
 
 
 def add_pings(report: dict[str, Any]) -> dict[str, Any]:

@@ -401,7 +401,7 @@ def loss_notes(config: Config, dataset: Records) -> list[str]:
 
 def template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> list[str]:
     """Return a note if a language model learns questions and answers without a chat template."""
-    records = dataset.train if isinstance(dataset.train, list) else [dataset.train[0]]
+    records = select_inspected(config, tokenizer, dataset.train)
     first = next((record for record in records if record.exchange), None)
     if KINDS[config.model.kind] != CAUSAL or first is None:
         return []
