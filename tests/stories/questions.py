@@ -100,7 +100,7 @@ def _begins_answer(inputs, text, question):
     """Return whether a text has the messages of a prompt, and then ends in targets."""
     marks = [mark for mark in inputs.find_marks(text.ids) if not mark.is_thought]
     prompt = [mark for mark in inputs.find_marks(question.ids) if not mark.is_thought]
-    return marks == prompt and text.targets[-1] != IGNORED
+    return marks == prompt and max(text.targets[-2:]) != IGNORED
 
 
 def _check_prompt(inputs, answer, question, texts):

@@ -189,6 +189,8 @@ def score_run(
     is_first = place.rank == 0
     if is_first:
         scorer.find_trained_samples(config, data)
+    if is_first and latest and not StoredRun(folder).is_complete:
+        scorer.notes.append(f"note: the run is not complete; this is its step {scorer.step:,}")
     change = is_first and request.base and base_model.describe_changed_base(config, folder)
     if change:
         scorer.notes.append(f"note: {change}")

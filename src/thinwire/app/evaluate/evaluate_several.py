@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import gc
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,6 @@ from thinwire.app.config.config import ResolvedConfig
 from thinwire.app.config.requests import EvalRequest, OtherRun
 from thinwire.app.evaluate.evaluate import (
     EarlierScores,
-    Result,
     evaluate_run,
     print_results,
     score_run,
@@ -79,27 +77,14 @@ def evaluate_runs(
                     config, data = load_scored_data(config, stored.folder, None)
             job = dataclasses.replace(other.request, finds_own_data=not is_joined)
             results.append(score_run(config, data, place, stored, job, screen, earlier))
+    print_results(screen, results)
     verdict = ""
-    if place.rank == 0:
+    if place.rank == 0:  # The verdict is that of ``thinwire report``, from all stored scores.
         folders = [run_folder.folder, *(Path(other.folder) for other in request.others)]
-        verdict = _print_comparison(screen, results, folders)
+        verdict = compare_runs(Runs(folders).read_all()).verdict
+        say(screen, verdict)
     earlier.delete_partial_files()
     return {"runs": [result.document for result in results], "verdict": verdict}
-
-
-def _print_comparison(screen: Console, results: Sequence[Result], folders: Sequence[Path]) -> str:
-    """Print the new scores, and then the verdict of ``thinwire report``, which is returned."""
-    pages = Runs(folders).read_all()
-    states = [page["state"] for page in pages]
-    if len(pages) == len(results) and len({*states}) > 1:
-        results = [
-            dataclasses.replace(x, column=dataclasses.replace(x.column, facts={"state": state}))
-            for x, state in zip(results, states, strict=True)
-        ]
-    print_results(screen, results)
-    verdict = compare_runs(pages).verdict
-    say(screen, verdict)
-    return verdict
 
 
 def _fit_to_processes(other: OtherRun, first: ResolvedConfig, place: RankPlace) -> ResolvedConfig:

@@ -11,6 +11,7 @@ import copy
 import dataclasses
 import hashlib
 import json
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -21,6 +22,7 @@ from thinwire.app.data.conversations import ASSISTANT, COMPLETION, SYSTEM
 from thinwire.app.data.record import Record
 from thinwire.app.runs.metrics import replace_non_finite
 from thinwire.app.tasks.pretrained.chats.asking import Asker
+from thinwire.app.tasks.pretrained.parts import SplitBuilder
 from thinwire.app.tasks.pretrained.preferences.tokens import iter_prompts
 from thinwire.app.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.app.tasks.pretrained.texts import Texts, read_eval_records
@@ -90,14 +92,13 @@ def list_questions(
     records = read_eval_records(config, data, request.split, asker.tokenizer)
     counting = copy.copy(asker.tokenizer)
     counting.thinking_mode = config.data.thinking
-    # The loss counts nothing of a sample behind the place at which it is cut.
-    is_cut = not (config.data.is_whole or config.data.pack or config.data.long_texts == "split")
-    context = min(data.context, max_length) if is_cut else max_length
+    builder = SplitBuilder(config, counting, (), data.context, config.data.pack)
     rows = _read_rows(config) if config.data.is_whole else {}
     questions = Questions()
     digest = hashlib.sha256()
     for record in tracked("writing the prompts", records, len(records)):
         prompts = [*_iter_prompts(record, config, counting, asker.tokenizer)]
+        context = min(max_length, _count_scored_tokens(builder, record))
         fitting = [prompt for prompt in prompts if len(prompt.ids) < context]
         taken = fitting[: request.generate - len(questions.asked)]
         row = rows.pop(record.where, None) or _format_record(record)
@@ -117,9 +118,19 @@ def list_questions(
         if not prompts:
             questions.unasked.append(record.where)
     if not questions.asked:
-        raise ConfigError(_explain_empty(questions, data.source, context))
+        raise ConfigError(_explain_empty(questions, data.source))
     questions.digest = hash_tokens(data, digest.hexdigest())
     return questions
+
+
+def _count_scored_tokens(builder: SplitBuilder, record: Record) -> float:
+    """Return the number of a record's tokens behind which the loss counts nothing."""
+    if builder.config.train.dpo:
+        return builder.context
+    policy = builder.choose_policy(record)
+    if policy == "drop" and not builder.drop_long([record]):
+        return 0
+    return math.inf if policy == "split" else builder.context
 
 
 def _iter_prompts(
@@ -172,9 +183,9 @@ def _format_json(row: dict[str, Any]) -> str:
     return json.dumps(replace_non_finite(row), ensure_ascii=False, default=str)
 
 
-def _explain_empty(questions: Questions, source: str, context: int) -> str:
+def _explain_empty(questions: Questions, source: str) -> str:
     if questions.too_long:
-        return f"--generate: each prompt of {source} fills the context of {context:,} tokens"
+        return f"--generate: each prompt of {source} is too long for the context"
     return (
         f"--generate: {source} has no question to answer; give chats, or a table with the column "
         "'prompt' and perhaps 'completion'"

@@ -299,7 +299,7 @@ class SplitBuilder:
         self.num_lost_tokens += sum(size for size in sizes if size > self.context)
         return short
 
-    def _choose_policy(self, record: Record) -> str | None:
+    def choose_policy(self, record: Record) -> str | None:
         """Return the value of ``data.long_texts`` for a record; None cuts it by default."""
         data = self.config.data
         is_document = isinstance(record.content, str)
@@ -314,7 +314,7 @@ class SplitBuilder:
         """Return a language-modelling split, treating long texts as ``data.long_texts`` says."""
         context = self.context
         sizes = tokens.starts.diff().tolist()
-        policies = [*map(self._choose_policy, records)]
+        policies = [*map(self.choose_policy, records)]
         cut_sizes = [0 if policy else size for policy, size in zip(policies, sizes, strict=True)]
         self._record_truncated(records, cut_sizes)
         # Packing leaves out the samples without a target, and splits what needs no BOS.
