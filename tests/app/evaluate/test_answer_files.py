@@ -140,7 +140,7 @@ def test_only_the_answers_that_the_loss_counts_are_scored(folder, ask_peft):
     lines = generated["answers"]
     assert [line["answer"] for line in lines] == [ask_peft(*texts) for texts in histories]
     assert [line["expected"] for line in lines] == [ask_peft("one"), "old", "cold", "green", None]
-    assert read_row(screen, "mixed.jsonl, exact match") == ["1/4"]
+    assert read_row(screen, "mixed.jsonl, at most 6 tokens, exact match") == ["1/4"]
     assert "generated 5 answers in 4 chats" in screen
     assert "1 prompt too long for the context, first mixed.jsonl line 6" in screen
     assert re.search("1 row without a question, .* first mixed.jsonl line 5", screen)
@@ -211,6 +211,25 @@ def test_other_limits_and_models_keep_their_own_files(folder, trained):
     ]
     assert [len(read_lines(folder / file)) for file in files] == [2, 5, 5]
     assert files[2].startswith("answers/model/asked-")
+
+
+@pytest.mark.long
+def test_a_quick_look_does_not_replace_the_score_of_all_answers(folder):
+    write_rows(folder / "test.jsonl", [{"messages": chat(x, "red")} for x in QUESTIONS])
+    for words in (["--generate"], ["--prompts=1"]):
+        forks.done("eval", "run", "test.jsonl", *words, cwd=folder)
+    table = forks.done("report", ".", cwd=folder).stdout
+    assert read_row(table, "test.jsonl, exact match")[0].endswith("/5")
+    assert read_row(table, "test.jsonl, at most 1 prompt, exact match")[0].endswith("/1")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("column", "code"), [("prompt", 0), ("messages", 2)])
+def test_questions_without_the_option_get_its_name(folder, column, code):
+    cells = [text if column == "prompt" else chat(text) for text in QUESTIONS]
+    write_rows(folder / "a.jsonl", [{column: cell} for cell in cells])
+    shown = forks.done("eval", "run", "a.jsonl", cwd=folder, code=code)
+    assert "add --generate" in shown.stdout + shown.stderr
 
 
 @pytest.mark.long

@@ -92,7 +92,7 @@ def test_exact_matches_are_counted_with_their_standard_error(scored):
 
 
 def test_the_score_is_shown_with_the_first_mismatch(scored, answers):
-    assert "exact match  1/2" in scored[1]
+    assert "at most 3 prompts, exact match  1/2" in scored[1]
     assert f"'blue' gave '{answers[1]}' instead of 'red {answers[1]}'" in scored[1]
 
 

@@ -7,6 +7,7 @@ import dataclasses
 import json
 import math
 import re
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,7 @@ from thinwire.utils.console.words import counted
 
 _MAX_CHARS = 200  # characters of a text that is shown
 _MAX_NAME = 60  # characters of the data's name in that of a file
+_LONG_S = 10.0  # after which the user learns that an interruption loses nothing
 _DIGEST = 8  # hexadecimal digits in that name
 
 
@@ -87,8 +89,9 @@ class Answers:
         """Yield the lines that say what was asked, and where the answers are."""
         questions = self.questions
         count = len(questions.asked)
-        line = f"generated {'the first ' if questions.is_cut else ''}{counted(count, 'answer')}"
-        line += f" in {counted(questions.chats, 'chat')}"
+        line = f"generated {counted(count, 'answer')} in {counted(questions.chats, 'chat')}"
+        if questions.is_cut:
+            line += " (--prompts leaves out the others)"
         if 0 < self.scored < count:
             line += f", and scored the {self.scored:,} that the data have too"
         yield line
@@ -160,7 +163,9 @@ class Examiner:
         with contextlib.closing(answerer), answerer.open_generator() as generator:
             if generator is None or file is None:
                 return None
-            _generate_missing(generator, self._asker, self._questions.asked, file, self._screen)
+            name = label or self._folder.folder.absolute().name
+            questions = self._questions.asked
+            _generate_missing(generator, self._asker, questions, file, self._screen, name)
         file.finish()
         return _count_matches(self._questions, file)
 
@@ -174,7 +179,9 @@ class Examiner:
         if self._latest is None:  # The folder of a model without a run is temporary.
             weights = [*map(_stamp_weights, (config.model.source, config.lora.adapter or ""))]
             del folders[0]
-        inputs = self.digest, request.data_sha256, weights, config.model.dtype, request.merge_into
+        # The other columns of a row are part of its line.
+        rows = request.data_sha256 if config.data.is_whole else ""
+        inputs = self.digest, rows, weights, config.model.dtype, request.merge_into
         digest = hash_tokens(self._run.data, inputs)[:_DIGEST]
         stem = Path(request.data_name.partition(",")[0]).stem if config.data.is_whole else ""
         stem = re.sub(r"[^\w-]+", "-", stem)[:_MAX_NAME].strip("-") or "held-out"
@@ -207,6 +214,7 @@ def _generate_missing(
     questions: Sequence[Question],
     file: AnswerFile,
     screen: Console,
+    model_name: str,
 ) -> None:
     numbers = file.list_missing()
     if len(numbers) < len(questions):
@@ -214,7 +222,8 @@ def _generate_missing(
         say(screen, f"continuing after {done:,} of {len(questions):,} answers in {file.partial}")
     prompts = [questions[number].ids for number in numbers]
     limits = [questions[number].limit for number in numbers]
-    bar = Bar("generating", sum(limits))
+    bar = Bar(f"generating with {model_name}", sum(limits))
+    advice_due = time.monotonic() + _LONG_S
 
     def is_cut(index: int, reader: ReplyReader) -> bool:
         bar.advance()
@@ -224,6 +233,9 @@ def _generate_missing(
         for index, reader in iter_replies(generator, asker, prompts, limits, is_cut):
             file.append(_build_line(numbers[index], questions[numbers[index]], reader))
             bar.advance(limits[index] - len(reader.tokens))
+            if time.monotonic() > advice_due:
+                advice_due = math.inf
+                say(screen, f"if you stop, the same command continues in {file.partial}")
 
 
 def _build_line(number: int, question: Question, reader: ReplyReader) -> dict[str, Any]:

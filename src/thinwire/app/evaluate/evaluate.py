@@ -189,11 +189,7 @@ def score_run(
     is_first = place.rank == 0
     if is_first:
         scorer.find_trained_samples(config, data)
-    if is_first and latest and not StoredRun(folder).is_complete:
-        scorer.notes.append(f"note: the run is not complete; this is its step {scorer.step:,}")
-    change = is_first and request.base and base_model.describe_changed_base(config, folder)
-    if change:
-        scorer.notes.append(f"note: {change}")
+        scorer.note_weights(config)
     if config.data.is_whole and config.model.kind == "image-classifier":
         _check_classes(data, folder)
 
@@ -354,6 +350,15 @@ class _Scorer:
             self.notes.append(f"note: the scores are not stored in {folder}: {error.strerror}")
             return
         overview.write_report(folder, self.screen)
+
+    def note_weights(self, config: Config) -> None:
+        """Note if the scored run is not complete, or if its base has changed."""
+        folder = self.run_folder.folder
+        if self.latest and not StoredRun(folder).is_complete:
+            self.notes.append(f"note: the run is not complete; this is its step {self.step:,}")
+        change = self.request.base and base_model.describe_changed_base(config, folder)
+        if change:
+            self.notes.append(f"note: {change}")
 
     def find_trained_samples(self, config: Config, data: Data) -> None:
         """Find out and note whether the run has been trained on samples that are to be scored."""
@@ -535,6 +540,11 @@ def _list_scores(scorer: _Scorer, config: Config, data: Data) -> list[Score]:
         )
 
     def make_matches(parts: list[str], generated: Answers) -> Score:
+        # A quick look must not replace the score of all answers.
+        limits = [counted(request.tokens, "token")] if request.tokens else []
+        if generated.questions.is_cut:
+            limits.append(counted(request.generate, "prompt"))
+        parts = [*parts, *(stored_scores.LIMITED + limit for limit in limits)]
         count = f"{stored_scores.EXACT_MATCH}{generated.scored}"
         return dataclasses.replace(
             blank,
@@ -679,7 +689,9 @@ def _describe_inputs(config: Config, data: Data, request: EvalRequest) -> list[s
         if cut := data.statistics.get("cut"):
             lines.append(f"note: only the beginning of {counted(cut, 'long text')} is scored")
     if config.data.is_whole or request.generate:
-        lines += [f"left out of the files: {item}" for item in data.left_out[:_MAX_REASONS]]
+        # The file of the answers has each asked row with all its columns.
+        what = "not shown to the model" if config.data.unanswered else "left out of the files"
+        lines += [f"{what}: {item}" for item in data.left_out[:_MAX_REASONS]]
     return lines
 
 

@@ -96,6 +96,10 @@ def suggest_uses(folder: Path, estimate_sizes: SizeEstimator | None = None) -> I
 
     if kind == CAUSAL:
         yield _suggest_question(run, nodes)
+    if kind == CAUSAL and "texts" not in run.info.records:
+        data = [] if run.info.records.get("held_out") else ["DATA"]
+        command = _format_command("eval", folder, *data, "--generate", *nodes)
+        yield Suggestion("to count its exact answers", command, is_detail=True)
     base = [] if config.train.dpo else ["--base"]  # Pairs are always scored against a reference.
     command = _format_command("eval", folder, "DATA", *base, *nodes)
     yield Suggestion("to score it on other data", command, is_detail=True)

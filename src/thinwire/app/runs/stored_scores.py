@@ -17,6 +17,7 @@ SCORES = "scores.jsonl"
 HELD_OUT = "held out"  # on the run's own validation samples
 MAYBE_TRAINED = "maybe trained on"
 NAMED_LOSS = " loss"  # after the name of another loss than the ordinary one
+LIMITED = "at most "  # before a limit of the generated answers that the user has given
 EXACT_MATCH = "exact match of "  # before the number of prompts
 
 

@@ -257,7 +257,7 @@ def test_an_answer_matches_after_another_thought(length, is_exact, tmp_path):
     expected = questions._read_expected(prompt, asker)
     question = questions.Question("", "{}", prompt.text, prompt.ids, expected, limit=300)
     file = answer_file.AnswerFile([tmp_path], "answers", 1)
-    answers._generate_missing(generator, asker, [question], file, screen=None)
+    answers._generate_missing(generator, asker, [question], file, None, "run")
     (result,) = answer_file.iter_answers(file.partial)
     assert (result["expected"], result["exact"]) == (ANSWER, is_exact)
     assert result["is_cut_in_thought"] != is_exact

@@ -16,6 +16,7 @@ import torch
 
 from thinwire.app.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.app.data import labels, large, leaks
+from thinwire.app.data.column_names import PROMPTS, fold_name
 from thinwire.app.data.conversations import ASSISTANT, is_pair
 from thinwire.app.data.record import Record, RecordList
 from thinwire.app.data.records import Records
@@ -338,6 +339,10 @@ def _explain_empty(builder: SplitBuilder, purpose: str, train: Sequence[Record])
         advice = "" if builder.masked else ", or a larger --model.context"
         reasons = "; ".join(builder.list_notes())
         return ConfigError(f"{subject} has no pair to {purpose} on: {reasons}; give more{advice}")
+    if config.data.is_whole and all(record.is_question for record in train[:1000]):
+        return ConfigError(
+            f"{config.data.path} has no answers to score; add --generate to get them"
+        )
     advice = "--model.context" if builder.num_truncated or builder.dropped else "--data.loss"
     within = ""
     if builder.dropped:
@@ -393,8 +398,12 @@ def _read_split_again(config: Config, data: Texts, split: str) -> Sequence[Recor
 
 
 def loss_notes(config: Config, dataset: Records) -> list[str]:
-    """Return a note if only answers are to be learned, but the data have none."""
-    if config.data.loss == "all" or not all(part.are_texts for part in dataset.parts.values()):
+    """Return a note if answers are to be learned or scored, but the data have none."""
+    if not all(part.are_texts for part in dataset.parts.values()):
+        return []
+    if config.data.is_whole and {*map(fold_name, dataset.columns)} & PROMPTS:
+        return ["these are scored as plain texts; to have questions answered, add --generate"]
+    if config.data.loss == "all":
         return []
     return [f"--data.loss {config.data.loss} has no effect, since the data are plain texts"]
 

@@ -20,6 +20,7 @@ from rich.text import Text
 from thinwire.app.runs.stored_scores import (
     EXACT_MATCH,
     HELD_OUT,
+    LIMITED,
     MAYBE_TRAINED,
     NAMED_LOSS,
     Score,
@@ -117,7 +118,14 @@ class _Row:
     @property
     def is_plain(self) -> bool:
         """Whether it scores the runs themselves, and not a codec, an export or the test split."""
-        return not self.variant or (self.variant.endswith(NAMED_LOSS) and "," not in self.variant)
+        parts = filter(None, self.variant.split(", "))
+        return all(part.endswith(NAMED_LOSS) or part.startswith(LIMITED) for part in parts)
+
+    @property
+    def precedence(self) -> tuple[bool, bool, int]:
+        """Exact matches decide first, the more the earlier, and losses last."""
+        prompts = max(score.prompts for score in self.scores.values())
+        return self.measure == _LOSS, self.measure != _EXACT, -prompts
 
     def format_value(self, score: Score, value: float | None) -> str:
         if value is None:
@@ -295,7 +303,7 @@ def _judge_runs(rows: Sequence[_Row], names: Sequence[str]) -> tuple[str, str]:
     compared = [row for row in rows if row.list_ranked()]
     # Codecs and exports decide only if nothing else can, and losses only if answers are equal.
     plain = [row for row in compared if row.is_plain] or compared
-    plain.sort(key=lambda row: (row.measure == _LOSS, row.measure != _EXACT))
+    plain.sort(key=lambda row: row.precedence)
     deciding = next((row for row in plain if row.list_best()), None)
     if deciding is None:
         return _explain_no_best(rows, plain, names)
