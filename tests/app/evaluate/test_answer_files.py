@@ -214,6 +214,50 @@ def test_other_limits_and_models_keep_their_own_files(folder, trained):
 
 
 @pytest.mark.long
+def test_questions_that_were_added_to_the_training_data_are_answered(folder, trained, ask_peft):
+    rows = [*read_lines(trained / "chats.jsonl"), {"prompt": "old new", "id": 7}]
+    write_rows(folder / "grown.jsonl", rows)
+    *held_out, last = evaluate(folder, "run", "grown.jsonl")[0]["answers"]
+    assert (last["row"]["id"], last["answer"]) == (7, ask_peft("old new"))
+    assert len(held_out) == json.loads((folder / "run/run.json").read_text())["records"]["held_out"]
+
+
+@pytest.mark.long
+def test_a_run_on_pairs_answers_the_prompts_that_have_no_pair(trained, tmp_path):
+    pairs = [{"prompt": chat(x), "chosen": "red", "rejected": "blue"} for x in QUESTIONS]
+    write_rows(tmp_path / "pairs.jsonl", pairs)
+    words = str(trained / "model"), "pairs.jsonl", "--dpo", "--steps=1", "--train.examples=0"
+    forks.done("finetune", *words, "--out=run", cwd=tmp_path)
+    rows = [pairs[0] | {"prompt": chat("new")}, {"prompt": chat("old")}]
+    write_rows(tmp_path / "more.jsonl", rows)
+    lines = evaluate(tmp_path, "run", "more.jsonl")[0]["answers"]
+    assert [(x["prompt"], x["expected"]) for x in lines] == [("new", "red"), ("old", None)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("names", "expected"), [("message", None), ("message,gold", "red")])
+def test_the_columns_can_be_named(folder, names, expected):
+    write_rows(folder / "a.csv", [{"customer": "old one", "message": "blue", "gold": "red"}])
+    (line,) = evaluate(folder, "run", "a.csv", f"--data.text={names}")[0]["answers"]
+    assert (line["prompt"], line["expected"]) == ("blue", expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("top", ["What is red?", "Mine\nquestion"])
+def test_a_list_without_a_header_is_refused(folder, top):
+    (folder / "a.csv").write_text(f"{top}\nWhat is blue?\nWhat is old?\n")
+    shown = forks.done("eval", "run", "a.csv", "--generate", cwd=folder, code=2)
+    assert "let the first row be 'prompt'" in shown.stderr
+
+
+@pytest.mark.long
+def test_the_questions_of_other_splits_are_counted(folder):
+    rows = [{"prompt": "red", "split": name} for name in ("train", "validation", "test")]
+    write_rows(folder / "a.csv", rows)
+    assert "left out 2 rows of other splits" in evaluate(folder, "run", "a.csv")[1]
+
+
+@pytest.mark.long
 def test_a_quick_look_does_not_replace_the_score_of_all_answers(folder):
     write_rows(folder / "test.jsonl", [{"messages": chat(x, "red")} for x in QUESTIONS])
     for words in (["--generate"], ["--prompts=1"]):

@@ -60,6 +60,8 @@ _ALL_PROMPTS = 1 << 40
 _PROCESS_OPTIONS = ("nproc", "machines", "address")
 #: The settings that say how other data than the run's own are read.
 _DATA_OPTIONS = {
+    "data.text": "the column of DATA with the texts or the questions, or QUESTION,ANSWER (default: "
+    "the run's, or else found by the names)",
     "data.loss": "the tokens of DATA that count: all, assistant or completion (default: as in "
     "finetune)",
     "data.thinking": "on or off (default: as in finetune; --generate asks as the run was trained)",
@@ -108,6 +110,21 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     parser.add_argument("files", nargs="+", metavar="DATA", help=other).required = False
     parser.add_argument("--base", action="store_true", help="also score the base model")
     parser.add_argument(
+        "--generate",
+        action="store_true",
+        help="also generate each answer that the loss counts, and those that DATA lack; write them "
+        "as JSON lines, and count the exact matches",
+    )
+    parser.add_argument(
+        "--prompts", metavar="N", help="answer only the first N prompts; it implies --generate"
+    )
+    parser.add_argument(
+        "--tokens",
+        metavar="N",
+        help=f"the most tokens of an answer; it implies --generate (default: {ANSWER_TOKENS}, plus "
+        "twice those of the expected answer)",
+    )
+    parser.add_argument(
         "--codec",
         action="append",
         metavar="CODEC",
@@ -133,21 +150,6 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
         const=str(SAMPLES),
         metavar="SAMPLES",
         help=f"first re-estimate batch norm statistics on this many samples (default {SAMPLES})",
-    )
-    parser.add_argument(
-        "--generate",
-        action="store_true",
-        help="also generate each answer that the loss counts, and those that DATA lack; write them "
-        "as JSON lines, and count the exact matches",
-    )
-    parser.add_argument(
-        "--prompts", metavar="N", help="answer only the first N prompts; it implies --generate"
-    )
-    parser.add_argument(
-        "--tokens",
-        metavar="N",
-        help=f"the most tokens of an answer; it implies --generate (default: {ANSWER_TOKENS}, plus "
-        "twice those of the expected answer)",
     )
     for name, text in _DATA_OPTIONS.items():
         parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=text)

@@ -421,12 +421,20 @@ class _Finder:
         if self._select(column_names.ANSWERS | column_names.CHATS) or self._find_pair():
             return None
         first = None
-        if not self._select(column_names.PROMPTS):
-            if self.wanted.text or self.wanted.by_name or any(map(is_usual, self.names)):
+        if self.wanted.text:
+            first = self.look_up(self.wanted.text, "text")
+        elif not self._select(column_names.PROMPTS):
+            if self.wanted.by_name or any(map(is_usual, self.names)):
                 return None
             first = self._guess_text(None)
-            if self._is_chat(first):
-                return None
+            # The first question, or a title, may have been taken for the column's name.
+            top = fold_name(str(self._collect(first)[0]))
+            if _is_sentence(first) or top in column_names.PROMPTS:
+                raise DataError(
+                    f"{self.where}: '{first}' is no name of a column; let the first row be 'prompt'"
+                )
+        if first is not None and self._is_chat(first) and self._ends_with_answers(first):
+            return None
         return self._find_exchange(None, first, has_answers=False)
 
     def _find_completion(self, label: str | None) -> Columns | None:

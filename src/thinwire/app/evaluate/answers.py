@@ -52,7 +52,7 @@ class Answers:
     Attributes:
         scored: The number of answers for which the data have an expected one.
         matches: The number of those that equal it.
-        cut: The number of answers that were cut off.
+        cut: The number of answers that were cut off, of which some were ``cut_in_thought``.
         shown: The first mismatch, or else the first answer that is not scored.
     """
 
@@ -61,6 +61,7 @@ class Answers:
     scored: int = 0
     matches: int = 0
     cut: int = 0
+    cut_in_thought: int = 0
     shown: dict[str, Any] | None = None
 
     @property
@@ -104,7 +105,10 @@ class Answers:
                 expected = _quote(self.shown["expected"])
                 yield f"first mismatch: {prompt} gave {answer} instead of {expected}"
         if self.cut:
-            yield f"note: {self.cut:,} of the answers had not ended at their limit; see --tokens"
+            line = f"note: {self.cut:,} of the answers had not ended at their limit"
+            if self.cut_in_thought:
+                line += f", and {self.cut_in_thought:,} not even their reasoning"
+            yield f"{line}; see --tokens"
         yield from (f"note: {line}" for line in questions.describe_left_out())
 
 
@@ -266,5 +270,7 @@ def _count_matches(questions: Questions, file: AnswerFile) -> Answers:
             answers.matches += 1
         if not line["has_ended"]:
             answers.cut += 1
+        if line["is_cut_in_thought"]:
+            answers.cut_in_thought += 1
     answers.shown = examples.get(False) or examples.get(None)
     return answers

@@ -210,7 +210,7 @@ def score_run(
     if "counted" in document:
         heading += f"; the loss counts {_describe_counted(config, data)}"
     if not scorer.has_loss:
-        heading = f"{data.source} has only questions, so nothing is scored"
+        heading = f"the questions of {data.source} have no answers, so nothing is scored"
     start = Start.of_run(bool(config.model.path), bool(config.lora.adapter))
     column = Column(document["run"], scorer.step, scores, start)
     return Result(document, column, heading, _list_notes(scorer, config, data), scorer.cuts)

@@ -15,7 +15,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.config import WHOLE, Config, ConfigError, ResolvedConfig
 from thinwire.app.config.requests import ANSWER_TOKENS, EvalRequest
 from thinwire.app.data import image_values, row_chats, tables
 from thinwire.app.data.conversations import ASSISTANT, COMPLETION, SYSTEM
@@ -25,7 +25,7 @@ from thinwire.app.tasks.pretrained.chats.asking import Asker
 from thinwire.app.tasks.pretrained.parts import SplitBuilder
 from thinwire.app.tasks.pretrained.preferences.tokens import iter_prompts
 from thinwire.app.tasks.pretrained.prompts import Prompt, extract_prompt
-from thinwire.app.tasks.pretrained.texts import Texts, read_eval_records
+from thinwire.app.tasks.pretrained.texts import Texts, read_eval_records, read_records
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.app.train.token_digests import hash_tokens
 from thinwire.utils.console.bar import tracked
@@ -61,6 +61,7 @@ class Questions:
         digest: A hash of all that decides their score.
         too_long: The places of the prompts that are left out, since they fill the context.
         unasked: The places of the rows that have nothing to ask for.
+        others: The number of rows in the files that are no records of the split.
         is_cut: Whether ``--prompts`` has ended the list.
     """
 
@@ -69,6 +70,7 @@ class Questions:
     digest: str = ""
     too_long: list[str] = dataclasses.field(default_factory=list)
     unasked: list[str] = dataclasses.field(default_factory=list)
+    others: int = 0
     is_cut: bool = False
 
     def describe_left_out(self) -> Iterator[str]:
@@ -80,6 +82,8 @@ class Questions:
         for places, noun, reason in reasons:
             if places:
                 yield f"left out {counted(len(places), noun)} {reason}, first {places[0]}"
+        if self.others:
+            yield f"left out {counted(self.others, 'row')} of other splits, or that can't be used"
 
 
 def list_questions(
@@ -90,14 +94,22 @@ def list_questions(
     ``config`` has the settings of the loss, which need not think as ``asker`` does.
     """
     records = read_eval_records(config, data, request.split, asker.tokenizer)
+    rows = _read_rows(config) if config.data.is_whole else {}
+    questions = Questions(others=max(0, len(rows) - len(records)))
+    is_named = bool(config.data.unanswered or request.data_sha256)
+    if is_named and (config.train.dpo or not config.data.is_whole):
+        named = _read_as_questions(config, request.data_name)
+        rows = rows or _read_rows(named)
+        records = _add_unanswered(records, named)
+        questions.others = 0
     counting = copy.copy(asker.tokenizer)
     counting.thinking_mode = config.data.thinking
     builder = SplitBuilder(config, counting, (), data.context, config.data.pack)
-    rows = _read_rows(config) if config.data.is_whole else {}
-    questions = Questions()
     digest = hashlib.sha256()
     for record in tracked("writing the prompts", records, len(records)):
-        prompts = [*_iter_prompts(record, config, counting, asker.tokenizer)]
+        prompts = [*iter_prompts(record, counting, config.data.loss, asker.tokenizer)]
+        if is_named:
+            prompts += _extract_last_question(record, asker.tokenizer, config.data.loss)
         context = min(max_length, _count_scored_tokens(builder, record))
         fitting = [prompt for prompt in prompts if len(prompt.ids) < context]
         taken = fitting[: request.generate - len(questions.asked)]
@@ -133,16 +145,26 @@ def _count_scored_tokens(builder: SplitBuilder, record: Record) -> float:
     return math.inf if policy == "split" else builder.context
 
 
-def _iter_prompts(
-    record: Record, config: Config, counting: Tokenizer, asking: Tokenizer
-) -> Iterator[Prompt]:
-    loss = config.data.loss
-    yield from iter_prompts(record, counting, loss, asking)
-    is_chat = config.data.unanswered and record.rejected is None
-    if not (is_chat and asking.uses_template(record, loss)):
-        return
-    if record.content[-1]["role"] not in (ASSISTANT, SYSTEM):
-        yield from filter(None, [extract_prompt(record, len(record.content), asking, loss)])
+def _read_as_questions(config: Config, path: str) -> Config:
+    """Return the settings that read all rows of a file, whether they have answers or not."""
+    data = dataclasses.replace(config.data, path=path, mix=(), validation=WHOLE, unanswered=True)
+    train = dataclasses.replace(config.train, dpo=False)
+    return ResolvedConfig.freeze(config, data=data, train=train)
+
+
+def _add_unanswered(records: Sequence[Record], named: Config) -> list[Record]:
+    """Add the questions of a file of which only the pairs or the held-out samples are scored."""
+    # The stages know only the images of the scored samples.
+    questions = [x for x in read_records(named).train if x.is_question and not x.images]
+    return [*(record for record in records if not record.is_question), *questions]
+
+
+def _extract_last_question(record: Record, tokenizer: Tokenizer, loss: str) -> list[Prompt]:
+    """Return the prompt behind a chat that awaits an answer, or nothing."""
+    is_chat = record.rejected is None and tokenizer.uses_template(record, loss)
+    if not is_chat or record.content[-1]["role"] in (ASSISTANT, SYSTEM):
+        return []
+    return [*filter(None, [extract_prompt(record, len(record.content), tokenizer, loss)])]
 
 
 def _read_expected(prompt: Prompt, asker: Asker) -> str | None:
@@ -172,7 +194,8 @@ def _format_record(record: Record) -> str:
     if isinstance(record.content, str):
         return _format_json({"text": record.content})
     messages = []
-    for message in record.content:
+    has_blank = record.exchange and record.is_question  # That answer is not the user's.
+    for message in record.content[:-1] if has_blank else record.content:
         shown = message | {"content": record.name_images(message["content"])}
         shown.pop(COMPLETION, None)
         messages.append(shown)
@@ -188,5 +211,5 @@ def _explain_empty(questions: Questions, source: str) -> str:
         return f"--generate: each prompt of {source} is too long for the context"
     return (
         f"--generate: {source} has no question to answer; give chats, or a table with the column "
-        "'prompt' and perhaps 'completion'"
+        "'prompt', or name another column with --data.text"
     )

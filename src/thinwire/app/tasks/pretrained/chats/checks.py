@@ -80,7 +80,8 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
             uniform = {0: OFF, len(chats): ON} if is_all else {}
             tokenizer.thinking_mode = uniform.get(num_thinking, PER_CHAT)
         if config.data.is_whole:  # These chats are only scored.
-            notes.append(f"thinking is on in {num_thinking:,} of {counted(len(chats), 'chat')}")
+            share = f"{num_thinking:,} of {counted(len(chats), 'chat')}"
+            notes.append(f"for the loss, thinking is on in {share}")
         else:
             notes.append(_describe_thinking(chats, num_thinking, arguments, tokenizer))
     names = {name for mode in modes for name in mode.arguments}
