@@ -38,8 +38,9 @@ def read_results(archive, case):
 
 
 def hash_run(run):
-    """Return the digests of a run's files, except that in which ``eval`` stores its scores."""
-    return state.hash_files(path for path in run.rglob("*") if path.name != "scores.jsonl")
+    """Return the digests of a run's files, except those in which ``eval`` keeps its scores."""
+    scores = "scores.jsonl", "report.html"
+    return state.hash_files(path for path in run.rglob("*") if path.name not in scores)
 
 
 def check_score(score, stored_score):

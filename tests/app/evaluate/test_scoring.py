@@ -77,7 +77,8 @@ def test_a_run_is_what_its_summary_says(processes: int, pool: Pool, tmp_path: Pa
         assert document["step"] == summary["steps"]
         assert "codec as-trained sends activations as topk:0.2/int8" in shown
         assert "is a part of what it computes" in shown
-    assert {*Path(folder).rglob("*")} == {*before, Path(folder, "scores.jsonl")}
+    page = Path(folder, "report.html")
+    assert {*Path(folder).rglob("*")} == {*before, Path(folder, "scores.jsonl"), page}
 
 
 @pytest.mark.long

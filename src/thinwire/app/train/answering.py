@@ -23,6 +23,7 @@ from thinwire.models import TextGenerator
 from thinwire.models.generate.batches import iter_answers
 from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.network.tls.group import make_transport
+from thinwire.utils import ram
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import printable
 from thinwire.utils.training_modes import use_eval_mode
@@ -107,6 +108,8 @@ class Answerer:
         if run.place.data_shard:
             yield None
             return
+        if run.place.device.type == "cpu":
+            ram.keep_heap()  # Each pass reuses the pages of the last one's activations.
         stage: Any = run.stages[0] if len(run.stages) == 1 else _ChainedStages(run.stages)
         generator = TextGenerator(
             stage, self._transport, deadline=self._timeout, processor_for=self._processor_for

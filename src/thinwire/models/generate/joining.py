@@ -140,7 +140,8 @@ def _join_layers(layers: Sequence[Any]) -> None:
     for layer in layers[:-1]:
         vars(layer).clear()
     if cache_layers.is_plain(last) and last.keys is not None:
-        last.__class__ = _make_growing_class(type(last))
+        kind: type = type(last)
+        last.__class__ = _make_growing_class(kind)
 
 
 def _pad_and_join(parts: Sequence[Tensor]) -> Tensor:
