@@ -16,6 +16,7 @@ import contextlib
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 import tempfile
@@ -30,6 +31,7 @@ RESULT = Path(__file__).parents[1] / "results/answers.json"
 QUESTIONS = 64
 MANY_QUESTIONS = (1_000, 10_000)
 BATCH_SIZES = (8, 16, 32, 64)
+TURN = 1.0  # seconds
 RATE = 100e6  # bit/s
 LATENCY = 0.04  # seconds, each way
 ENVIRONMENT = {
@@ -76,27 +78,57 @@ def answer_with_peft(adapter: str, file: str, tokens: int, batch_size: int) -> N
     print(json.dumps([answers[number].strip() for number in range(len(prompts))]))
 
 
-def time_command(words: Sequence[str], folder: Path) -> tuple[Row, Any]:
-    """Run Python on one core, and return its seconds and peak memory, and its JSON output."""
+def time_commands(commands: Sequence[Sequence[str]], folder: Path) -> list[tuple[Row, Any]]:
+    """Run Python on one core, and return each command's seconds and peak memory, and its JSON.
+
+    The commands take turns, so that a machine whose speed changes slows them alike.
+    """
     from benchmarks.common.runs import give_own_cores
 
-    with tempfile.TemporaryFile() as out:
-        began = time.perf_counter()
-        process = subprocess.Popen(
-            [sys.executable, *words],
-            cwd=folder,
-            stdout=out,
-            env=os.environ | ENVIRONMENT,
-            text=True,
-        )
-        give_own_cores([process])
-        _, status, usage = os.wait4(process.pid, 0)
-        seconds = time.perf_counter() - began
-        if status:
-            raise SystemExit(f"{' '.join(words)} has failed")
-        out.seek(0)
-        row = {"seconds": round(seconds, 1), "peak_mb": round(usage.ru_maxrss / 1024)}
-        return row, json.loads(out.read())
+    rows: list[Row] = [{"seconds": 0.0} for _ in commands]
+    with contextlib.ExitStack() as stack:
+        outputs = [stack.enter_context(tempfile.TemporaryFile()) for _ in commands]
+        running = []
+        for words, row, out in zip(commands, rows, outputs, strict=True):
+            process = subprocess.Popen(
+                [sys.executable, *words],
+                cwd=folder,
+                stdout=out,
+                env=os.environ | ENVIRONMENT,
+                start_new_session=True,
+            )
+            os.killpg(process.pid, signal.SIGSTOP)
+            stack.callback(kill_group, process.pid)
+            give_own_cores([process])
+            running.append((process.pid, row))
+        while running:
+            running = [(pid, row) for pid, row in running if run_turn(pid, row)]
+        for out in outputs:
+            out.seek(0)
+        return [(row, json.load(out)) for row, out in zip(rows, outputs, strict=True)]
+
+
+def run_turn(pid: int, row: Row) -> bool:
+    """Let a stopped command run for a turn, add that to its row, and return whether it goes on."""
+    began = time.perf_counter()
+    os.killpg(pid, signal.SIGCONT)
+    ended = 0
+    while not ended and time.perf_counter() < began + TURN:
+        time.sleep(0.02)
+        ended, status, usage = os.wait4(pid, os.WNOHANG)
+    row["seconds"] = round(row["seconds"] + time.perf_counter() - began, 3)
+    if not ended:
+        os.killpg(pid, signal.SIGSTOP)
+        return True
+    if status:
+        raise SystemExit("a command has failed")
+    row["peak_mb"] = round(usage.ru_maxrss / 1024)
+    return False
+
+
+def kill_group(pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(pid, signal.SIGKILL)
 
 
 def list_eval_words(model: str, file: str, tokens: int) -> list[str]:
@@ -108,7 +140,7 @@ def list_answers(document: Any) -> list[str]:
 
 
 def time_two_hosts(words: Sequence[str], folder: Path) -> tuple[Row, Any]:
-    """Do ``time_command`` with a second host, which has the model's files already."""
+    """Time a command with a second host, which has the model's files already."""
     from benchmarks.common.runs import give_own_cores
     from thinwire.app.tools.bench.hosts import pick_burst
     from thinwire.app.tools.bench.pipeline import shaped
@@ -135,7 +167,9 @@ def time_two_hosts(words: Sequence[str], folder: Path) -> tuple[Row, Any]:
 def measure_speed(folder: Path, tokens: int, batch_sizes: Sequence[int]) -> Iterator[Row]:
     """Yield a row for each way to answer, with the number of its answers that equal thinwire's."""
     words = list_eval_words("run", "questions.jsonl", tokens)
-    row, document = time_command(words, folder)
+    rival = [__file__, "--rival", "run/adapter", "questions.jsonl", str(tokens)]
+    commands = [words, *([*rival, str(size)] for size in batch_sizes)]
+    (row, document), *rivals = time_commands(commands, folder)
     ours = list_answers(document)
 
     def compare(name: str, row: Row, answers: Sequence[str]) -> Row:
@@ -143,9 +177,8 @@ def measure_speed(folder: Path, tokens: int, batch_sizes: Sequence[int]) -> Iter
         return {"part": "speed", "tokens": tokens, "run": name, **row, "equal": equal}
 
     yield compare("one", row, ours)
-    for size in batch_sizes:
-        rival = [__file__, "--rival", "run/adapter", "questions.jsonl", str(tokens), str(size)]
-        yield compare("peft", *time_command(rival, folder)) | {"batch": size}
+    for size, result in zip(batch_sizes, rivals, strict=True):
+        yield compare("peft", *result) | {"batch": size}
     row, document = time_two_hosts(words, folder)
     yield compare("two", row, list_answers(document))
 
@@ -161,7 +194,7 @@ def measure_memory(folder: Path, base: str) -> Iterator[Row]:
     transformers.AutoTokenizer.from_pretrained(base).save_pretrained(folder / "tiny")
     for count in MANY_QUESTIONS:
         write_questions(folder / "many.jsonl", count, seed=count)
-        row, _ = time_command(list_eval_words("tiny", "many.jsonl", 8), folder)
+        ((row, _),) = time_commands([list_eval_words("tiny", "many.jsonl", 8)], folder)
         yield {"part": "memory", "questions": count, **row}
 
 
@@ -169,7 +202,7 @@ def main() -> None:
     from benchmarks.common.runs import document, download_model, guard_shaped_runs
 
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tokens", type=int, nargs="+", default=[16, 128], help="of an answer")
+    parser.add_argument("--tokens", type=int, nargs="+", default=[16, 64], help="of an answer")
     parser.add_argument("--batch-sizes", type=int, nargs="*", default=BATCH_SIZES)
     parser.add_argument("--seed", type=int, default=0, help="of the questions")
     parser.add_argument("--out", type=Path, default=RESULT)
@@ -179,7 +212,7 @@ def main() -> None:
         folder = Path(scratch)
         base = download_model(MODEL)
         training = [MODEL, str(CHATS), "--steps=2", "--train.examples=0", "--out=run", "--json"]
-        time_command(["-m", "thinwire", "finetune", *training, "--model.dtype=float32"], folder)
+        time_commands([["-m", "thinwire", "finetune", *training, "--model.dtype=float32"]], folder)
         write_questions(folder / "questions.jsonl", QUESTIONS, options.seed)
         parts = [measure_speed(folder, tokens, options.batch_sizes) for tokens in options.tokens]
         for part in (*parts, measure_memory(folder, base)):

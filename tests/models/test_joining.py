@@ -13,6 +13,7 @@ import thinwire as tw
 from tests import zoo
 from tests.models import todays
 from tests.models.test_caches import OTHERS, build
+from thinwire.models import attention_kernels
 from thinwire.models.generate import batches, joining
 from thinwire.models.generate.batches import iter_answers
 from thinwire.utils import devices
@@ -80,6 +81,8 @@ def answer(model, stages, prompts, lengths):
 def test_each_prompt_of_a_batch_gets_the_logits_of_transformers(name, count, monkeypatch):
     monkeypatch.setattr(batches, "_GROUP_SPREAD", 2)
     monkeypatch.setattr(joining, "_SPARE_POSITIONS", 2)
+    monkeypatch.setattr(attention_kernels, "_ROWS", 2)
+    attention_kernels.prefer_fused_kernels()
     model = build(name).eval()
     try:
         stages = tw.split(copy.deepcopy(model), count)

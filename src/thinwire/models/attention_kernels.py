@@ -2,14 +2,14 @@
 
 Where no fused kernel takes its arguments, an accelerator falls back to the math kernel, which keeps
 the scores of all pairs. Some fused kernels only lack grouped queries, and get repeated keys and
-values.
+values. On a CPU, a batch that is generated skips most of its padding.
 """
 
 from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -22,6 +22,7 @@ from thinwire.models.cpu_attention import route_to_cpu_kernel
 from thinwire.models.kernel_trial import Draw, find_fault
 from thinwire.utils import optional_kernels
 
+_ROWS = 8  # of a padded batch, that attend in one call on a CPU
 MATH = "math"
 _KERNEL = "fused attention with repeated keys"
 _TRIED_POSITIONS = 64  # Some fused kernels take no fewer.
@@ -167,11 +168,36 @@ def _attend(
     **kwargs: Any,
 ) -> Any:
     """Call transformers' ``sdpa`` on tensors of the shape [rows, heads, positions, features]."""
+    if attention_mask is not None and _is_padded_step(query, key, attention_mask, kwargs):
+        outputs = [
+            sdpa(module, *tensors, *args, **kwargs)[0]
+            for tensors in _cut_padding(query, key, value, attention_mask)
+        ]
+        return torch.cat(outputs), None
     if _needs_repeats(query, key, value, attention_mask is not None):
         key, value = _repeat_heads(query, key, value)
         module = ungroup_heads(module)
     with route_to_cpu_kernel(module, query):
         return sdpa(module, query, key, value, attention_mask, *args, **kwargs)
+
+
+def _is_padded_step(query: Tensor, key: Tensor, mask: Tensor, options: Mapping[str, Any]) -> bool:
+    """Return whether many texts get one token each on a CPU, which would read all their padding."""
+    if not query.is_cpu or torch.compiler.is_compiling():
+        return False
+    is_plain = mask.dtype == torch.bool and options.get("position_bias") is None
+    return is_plain and len(key) > _ROWS and mask.shape == (len(key), 1, 1, key.shape[2])
+
+
+def _cut_padding(
+    query: Tensor, key: Tensor, value: Tensor, mask: Tensor
+) -> Iterator[tuple[Tensor, ...]]:
+    """Yield the tensors of a few rows at a time, from the first position that one of them sees."""
+    starts = mask.flatten(1).byte().argmax(1).tolist()
+    for first in range(0, len(starts), _ROWS):
+        rows = slice(first, first + _ROWS)
+        seen = slice(min(starts[rows]), None)
+        yield query[rows], key[rows, :, seen], value[rows, :, seen], mask[rows, :, :, seen]
 
 
 def _needs_repeats(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -> bool:

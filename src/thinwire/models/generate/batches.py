@@ -20,7 +20,7 @@ _MAX_ROWS = 64
 _MAX_TOKENS = 1 << 20  # of an answer, as a logits processor is told; the caller ends it earlier
 #: The prompts of a group differ by at most so many tokens, each of which costs the batch a pass.
 _GROUP_SPREAD = 8
-#: Attention reads the padding too. So many positions take a small model as long as its weights.
+#: The padding takes memory, and on a GPU attention reads it.
 _MAX_PADDING = 1 << 14
 #: Rows leave once this share has ended, since the stages prepare their layers for each shape.
 _ENDED_SHARE = 1 / 8
