@@ -94,6 +94,7 @@ FIRST_COMMANDS = {
     "fewer_bits.long_run runs --results out.jsonl --plot plot.png": "thinwire finetune",
     "fewer_bits.preferences --jobs 1 --tokens 8": "thinwire train",
     "fewer_bits.uplink --chats 4": "thinwire finetune",
+    "finetune.answers": "thinwire finetune",
     "finetune.bfloat16_loss": "thinwire finetune",
     "finetune.exported_facts chats.jsonl run": "thinwire eval",
     "finetune.image_chats --runs one --chats 2 --held-out 1": "thinwire finetune",

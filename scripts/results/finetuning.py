@@ -82,3 +82,30 @@ def tabulate_dpo_speed() -> Table:
     row = [_format_range([turn[key] for turn in turns], ".1f") for key in keys]
     header = ["TRL's pairs per second", "thinwire's", "Speed-up"]
     return Table(header, [row], [sources.DPO_SPEED])
+
+
+def tabulate_answers() -> Table:
+    results = sources.ANSWERS.read_rows()
+    runs = select_rows(results, part="speed")
+    rows = []
+    for tokens in dict.fromkeys(run["tokens"] for run in runs):
+        rival = min(select_rows(runs, tokens=tokens, run="peft"), key=lambda run: run["seconds"])
+        one, two = (find_row(runs, tokens=tokens, run=name) for name in ("one", "two"))
+        rows.append(
+            [
+                str(tokens),
+                f"{rival['seconds']:.1f} (batches of {rival['batch']})",
+                f"{one['seconds']:.1f}",
+                f"{rival['seconds'] / one['seconds']:.2f}",
+                f"{two['seconds']:.1f}",
+                f"{min(rival['equal'], two['equal'])} of {one['equal']}",
+            ]
+        )
+    header = ["Tokens of an answer", "transformers and PEFT", "thinwire", "Speed-up"]
+    return Table([*header, "thinwire, two hosts", "Equal answers"], rows, [sources.ANSWERS])
+
+
+def tabulate_answers_memory() -> Table:
+    runs = select_rows(sources.ANSWERS.read_rows(), part="memory")
+    rows = [[f"{x['questions']:,}", f"{x['seconds']:.0f}", f"{x['peak_mb']:,}"] for x in runs]
+    return Table(["Questions", "Seconds", "Peak memory, MB"], rows, [sources.ANSWERS])

@@ -87,6 +87,9 @@ SHARED_PROMPT = Source(
     "benchmarks.finetune.against_trl --prompt 400 --lengths 100 100 --chats 80 --runs one",
     "c924ef4d",
 )
+ANSWERS = Source(
+    "results/answers.json", "benchmarks.finetune.answers --batch-sizes 8 16 32", "1baa70e0"
+)
 DPO_SPEED = Source("results/preferences_speed.json", "benchmarks.finetune.preferences", "5d63217f")
 
 CLOCK = Source("results/aq_sgd_clock.json", "benchmarks.papers.aq_sgd_clock", "c0507b71")
