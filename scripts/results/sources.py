@@ -88,7 +88,7 @@ SHARED_PROMPT = Source(
     "c924ef4d",
 )
 ANSWERS = Source(
-    "results/answers.json", "benchmarks.finetune.answers --batch-sizes 8 16 32", "1baa70e0"
+    "results/answers.json", "benchmarks.finetune.answers --batch-sizes 8 16 32", "d48d6fc8"
 )
 DPO_SPEED = Source("results/preferences_speed.json", "benchmarks.finetune.preferences", "5d63217f")
 
