@@ -20,7 +20,6 @@ from thinwire.app.train.checkpoint.earlier_samples import replace_data
 from thinwire.models.images.table import FIRST_ID
 
 _ANSWERS = ("answer", "masked", "history")
-_REQUEST = EvalRequest(generate=1 << 30)
 _MAX_LENGTH = 8192
 #: With these notes, the run says that an answer does not follow its own prompt.
 _OTHER_PROMPTS = re.compile("grouped|split|the chat template writes|template rewrites")
@@ -69,8 +68,9 @@ def _find_counted(inputs, texts):
 def _compare(inputs, config, data, texts):
     counted = _find_counted(inputs, texts)
     asker = Asker.of_run(config, inputs.folder / "run")
+    request = EvalRequest(generate=1 << 30, data_name=str(config.data.path))
     try:
-        questions = list_questions(config, data, asker, _REQUEST, _MAX_LENGTH).asked
+        questions = list_questions(config, data, asker, request, _MAX_LENGTH).asked
     except ConfigError as error:
         expect(not counted, "a split with answers has questions", error)
         return
