@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app import cli
-from thinwire.app.launch import preparing
+from thinwire.app.launch import preflight
 from thinwire.app.launch.local import processes
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.utils.console import status_line
@@ -132,7 +132,7 @@ def main(arguments: Sequence[str]) -> None:
         print(__doc__)
         return
     with show_torch_loading():
-        processes.preload_modules(preparing.ALL_MODULES)
+        processes.preload_modules(preflight.ALL_MODULES)
     failure = processes.run_in_fork(fetch_model)  # Downloads leave threads behind.
     if failure:
         print(f"The demo can't fetch its model: {failure}")

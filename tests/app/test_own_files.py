@@ -13,7 +13,7 @@ from tests.app.launch.scripted import write_shards
 from tests.app.runs.test_new_folder import content, fill
 from tests.app.train.test_run_comparison import make_run
 from tests.blocks import ROOT
-from thinwire.app.cli import main, start_join
+from thinwire.app.cli import main, start
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch.coordinator.totals import TrafficTotals
@@ -122,7 +122,7 @@ def test_start_refuses_the_checkpoints_of_another_run_before_anybody_joins(tmp_p
     write_shards(tmp_path / parent, 3, "other")
     shutil.rmtree(tmp_path / parent / "rank-0")
     with pytest.raises(ConfigError, match=r"disk holds checkpoints of another run in .*rank-1"):
-        start_join._validate_run(None, by_name.build({"checkpoint.dir": "disk"}))
+        start._validate_run(None, by_name.build({"checkpoint.dir": "disk"}))
 
 
 def test_the_folders_of_copies_keep_the_users_files(tmp_path):

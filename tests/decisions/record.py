@@ -30,10 +30,11 @@ from thinwire.app.config import by_name
 from thinwire.app.config.address import MeetingPoint
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.jobs import arrange, preview
-from thinwire.app.launch.agent import meeting, opening
+from thinwire.app.launch.agent import meeting
+from thinwire.app.launch.agent import port as opening
 from thinwire.app.launch.coordinator.collector import CheckpointCollector
-from thinwire.app.launch.job import Job
 from thinwire.app.launch.local import launcher, processes, worker, workers
+from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.planning.arrange import sites
 from thinwire.app.planning.estimate import work
 from thinwire.app.planning.measure import absent, coding, timing
@@ -242,7 +243,7 @@ class Recorder:
             job = [{"request": setup.offer.request}, *desk.heard("arranged")][-1]
             if job.get("request") and self.get_order(desk) == "go":
                 settings = job.get("settings", setup.offer.settings)
-                self.measure(run, machines, Job(settings, request=job["request"]))
+                self.measure(run, machines, WorkerJob(settings, request=job["request"]))
             run.wait(10 * scripted.TIMEOUT)
         machines[:] = [machine for machine in machines if not machine.ending]
         if self.get_order(desk) == "go":

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from thinwire.app.config.address import MeetingPoint
-from thinwire.app.launch.agent import opening
+from thinwire.app.launch.agent import port as opening
 from thinwire.network import interfaces
 
 LAPTOP = {

@@ -11,9 +11,9 @@ import pytest
 from tests import forks
 from tests.app.tasks.pretrained import finetuning
 from tests.ports import reserve_port
-from thinwire.app.cli import opening
 from thinwire.app.config.config import Config, LinkConfig
-from thinwire.app.launch.agent.opening import StartRequest, open_port
+from thinwire.app.launch import opening
+from thinwire.app.launch.agent.port import StartRequest, open_port
 from thinwire.utils import running
 from thinwire.utils.console import details, screen
 from thinwire.utils.console.words import Detail, Status

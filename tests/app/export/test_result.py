@@ -19,12 +19,13 @@ from safetensors.torch import load_file
 from tests import forks
 from tests.app.tasks.pretrained.finetuning import finetune, prepare, summary_of
 from tests.chaos import Cluster
-from thinwire.app.cli import finishing, main
+from thinwire.app.cli import main
 from thinwire.app.cli.export import run as export
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.config import ConfigError
 from thinwire.app.export import publish
 from thinwire.app.export.export import export_local_copy
+from thinwire.app.launch import finishing
 from thinwire.app.planning.resolve import resuming
 from thinwire.app.runs import migration
 from thinwire.app.runs.stored_run import StoredRun

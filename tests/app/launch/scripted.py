@@ -29,7 +29,7 @@ from thinwire.app.launch.coordinator.coordinator import Coordinator
 from thinwire.app.launch.coordinator.no_recovery import NoRestartPolicy
 from thinwire.app.launch.coordinator.start import Setup
 from thinwire.app.launch.coordinator.totals import TrafficTotals
-from thinwire.app.launch.job import RunOffer
+from thinwire.app.launch.offer import RunOffer
 from thinwire.app.launch.protocol.conversation import IDLE_TICK_S
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.checkpoint.manifest import software_versions

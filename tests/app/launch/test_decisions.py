@@ -13,7 +13,7 @@ from tests.app.launch.scripted import ARRANGE, HERE, NO_PAUSE, TIMEOUT, codes_of
 from thinwire.app.config import by_name
 from thinwire.app.launch.agent import by_address, meeting
 from thinwire.app.launch.coordinator import log, phases
-from thinwire.app.launch.job import RunOffer
+from thinwire.app.launch.offer import RunOffer
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.network.tls.dialling import WrongKey
 from thinwire.utils.disk import write_json

@@ -22,7 +22,7 @@ from tests.models import saved
 from thinwire.app.config import by_name, plugins
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch.agent import leftovers
-from thinwire.app.launch.job import RunOffer, Source
+from thinwire.app.launch.offer import RunOffer, Source
 from thinwire.models import loading
 from thinwire.models.loading import load_config
 from thinwire.utils import foreign_code

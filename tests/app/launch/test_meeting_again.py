@@ -17,7 +17,7 @@ from tests.app.pooled_runs import TINY, text_in
 from tests.app.tasks.pretrained.finetuning import ALONE, prepare
 from tests.chaos import KEY, Cluster
 from tests.ports import reserve_port
-from thinwire.app.cli import main, start_join
+from thinwire.app.cli import main, start
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch.agent import keys, meeting
 from thinwire.app.runs import out_folder, run_folder
@@ -40,7 +40,7 @@ def folder(tmp_path):
 
 def options_after(folder, **given):
     values = {"address": given.pop("address")} if "address" in given else {}
-    values, own = start_join.restore_network_options(folder, values, given)
+    values, own = start.restore_network_options(folder, values, given)
     return values | own
 
 

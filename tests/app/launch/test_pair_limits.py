@@ -20,7 +20,7 @@ from thinwire.app.config import by_name, chat_template, plugins
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.field import PathKind
 from thinwire.app.data import files
-from thinwire.app.launch.job import RunOffer
+from thinwire.app.launch.offer import RunOffer
 from thinwire.app.launch.pairing import job, pairs
 from thinwire.app.launch.transfer import inputs
 from thinwire.app.planning.resolve.resolve import resolve

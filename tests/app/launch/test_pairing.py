@@ -22,7 +22,8 @@ from thinwire.app.cli import main
 from thinwire.app.config.address import MeetingPoint
 from thinwire.app.config.config import ConfigError, LinkConfig
 from thinwire.app.config.requests import EvalRequest, as_json
-from thinwire.app.launch.agent import kept_meeting, keys, meeting, opening, versions
+from thinwire.app.launch.agent import kept_meeting, keys, meeting, versions
+from thinwire.app.launch.agent import port as opening
 from thinwire.app.launch.pairing import choosing, consent, exchange, pairs, reception, waking
 from thinwire.app.launch.pairing.choosing import Need
 from thinwire.app.launch.pairing.pairs import NO, UNASKED, YES

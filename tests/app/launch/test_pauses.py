@@ -22,8 +22,8 @@ from thinwire.app.cli.join import join
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch.agent import kept_meeting
-from thinwire.app.launch.job import Job, RunOffer
 from thinwire.app.launch.local import workers
+from thinwire.app.launch.offer import RunOffer, WorkerJob
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.network.tls.dialling import NoThinwire, RunEnded, WrongKey
 from thinwire.utils import ram
@@ -346,7 +346,7 @@ def test_only_the_kernels_counter_makes_a_kill_a_lack_of_memory(
     monkeypatch.setattr(ram, "oom_kill_files", lambda: [counter])
     monkeypatch.setattr(workers.Workers, "_spawn_worker", lambda *_: None)
     with workers.Workers(by_name.build({"nproc": 1})) as pool:
-        pool.submit_job(Job({}))
+        pool.submit_job(WorkerJob({}))
         counter.write_text(f"oom 10\noom_kill {kills}\noom_group_kill 0\n")
         failure = pool._get_failure(0, -signal.SIGKILL)
     assert (failure.killed, failure.memory, "RAM" in failure.reason) == (True, memory, True)

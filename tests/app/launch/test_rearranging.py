@@ -29,7 +29,7 @@ from thinwire.app.config.choices import Arrangement, compose
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import from_json
-from thinwire.app.launch.agent import opening
+from thinwire.app.launch.agent import port as opening
 from thinwire.app.launch.coordinator.phases import Running
 from thinwire.app.planning.arrange.rearranging import make_home, make_request, read_given
 from thinwire.app.planning.resolve.choosing import build_sampler

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from tests.app.launch.test_scripts import cluster, folder_with  # noqa: F401
-from thinwire.app.cli.start_join import _extract_script
+from thinwire.app.cli.start import _extract_script
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch.script import entry_point, placing, store
 from thinwire.app.launch.transfer.inputs import fingerprint

@@ -13,7 +13,7 @@ from tests.app.launch.scripted import Computer, write_shards
 from thinwire.app.config import by_name
 from thinwire.app.config.address import MeetingPoint
 from thinwire.app.config.requests import EvalRequest, as_json
-from thinwire.app.launch.job import RunOffer, Source
+from thinwire.app.launch.offer import RunOffer, Source
 from thinwire.app.launch.pairing import folders, job, pairs, staying, tidying
 from thinwire.app.launch.pairing.job import JobJoiner
 from thinwire.app.launch.pairing.options import Limits

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.app.planning.test_arrangements import FAST, SLOW, WORK, network
-from thinwire.app.cli.start_join import choose_rearranging
+from thinwire.app.cli.start import choose_rearranging
 from thinwire.app.config import by_name
 from thinwire.app.config.choices import Arrangement
 from thinwire.app.config.config import Config

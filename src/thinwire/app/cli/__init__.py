@@ -175,7 +175,7 @@ COMMANDS = {
     ),
     "start": Command(
         "do the same, or run a script, on machines that join this one",
-        "thinwire.app.cli.start_join:start",
+        "thinwire.app.cli.start:start",
         starts_ranks=True,
     ),
     "join": Command(

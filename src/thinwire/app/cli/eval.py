@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.cli import eval_data, eval_runs, several_machines, start_join
+from thinwire.app.cli import eval_data, eval_runs, several_machines, start
 from thinwire.app.cli.arguments import settings_by_name
 from thinwire.app.cli.finetune_line import join_data_paths
 from thinwire.app.cli.run_options import (
@@ -96,7 +96,7 @@ def run(arguments: Sequence[str]) -> int:
         # This machine does that before the others join, since it decides which files they get.
         request = dataclasses.replace(request, finds_own_data=False)
         load_config = functools.partial(_load_joined_config, folder, request)
-        return start_join.coordinate_stored_job(
+        return start.coordinate_stored_job(
             folder, request, nodes, values, network, load_config, "eval", port
         )
 

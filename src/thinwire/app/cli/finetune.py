@@ -7,12 +7,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.cli import start_join
+from thinwire.app.cli import start
 from thinwire.app.cli.arguments import parse_settings, read_settings_file
 from thinwire.app.cli.finetune_line import add_model_and_data, make_recipe, split_model_and_data
-from thinwire.app.cli.finishing import finish_export
 from thinwire.app.cli.next_commands import print_next_commands
-from thinwire.app.cli.opening import open_command
 from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.cli.settings_help import FINETUNE_HELP
 from thinwire.app.config import by_name
@@ -21,10 +19,12 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import ArrangeRequest, Reason
 from thinwire.app.launch.agent.mistakes import share_config_errors
-from thinwire.app.launch.agent.opening import HeldPort
+from thinwire.app.launch.agent.port import HeldPort
+from thinwire.app.launch.finishing import finish_export
 from thinwire.app.launch.local import launcher
 from thinwire.app.launch.local.scratch import scratch_folder
 from thinwire.app.launch.messages import show_activity
+from thinwire.app.launch.opening import open_command
 from thinwire.app.planning.arrange.rearranging import (
     FOR_NEXT,
     Rearranging,
@@ -50,7 +50,7 @@ _EXAMPLES = """examples:
   thinwire finetune runs/one pairs.jsonl --dpo
   thinwire finetune --resume runs/one
 """
-_OPTIONS = start_join.OPTIONS | {
+_OPTIONS = start.OPTIONS | {
     "nodes": "the number of machines, this one included (default 1)",
     "send": "data, model or data,model: send these to machines that lack them (default: the "
     "data, and the model if it is a folder)",
@@ -92,28 +92,28 @@ def _parse_and_run(arguments: Sequence[str]) -> int:
         raise ConfigError(f"--resume has the run's own settings; leave {source} out")
     folder = prepare_resume(options.get("resume"), values)
     if "resume" in options:
-        given = start_join.add_arrange_option(Given().add(values), options.get("arrange", "none"))
+        given = start.add_arrange_option(Given().add(values), options.get("arrange", "none"))
         return _resume_run(Path(options["resume"]), given, options)
     if folder is not None:  # torchrun has restarted the ranks, whose settings the run has stored.
         return _resume_run(folder, Given(), options)
     settings = read_settings_file(path)
     outcome.expect(bool((settings | values).get("json")))  # A file of settings may ask for it too.
     given = add_model_and_data(settings, values, positional)
-    nodes = start_join.parse_nodes(options.setdefault("nodes", str(given.get("machines") or 1)))
+    nodes = start.parse_nodes(options.setdefault("nodes", str(given.get("machines") or 1)))
     names = [name for name in (*_NETWORK_OPTIONS, "address") if name in options or name in given]
     if nodes == 1 and names:
         raise ConfigError(f"--{names[0]} is for several machines; set --nodes to their number")
     if launcher.is_torchrun():
         return _start_under_torchrun(given)
-    mode = options.get("arrange", "none" if start_join.find_layout_setting(given) else "auto")
-    given = start_join.add_arrange_option(given, mode)
+    mode = options.get("arrange", "none" if start.find_layout_setting(given) else "auto")
+    given = start.add_arrange_option(given, mode)
     out_folder.check_out_folder(given.get("out"))
     is_json = bool(given.get("json"))
     watching = show_activity(is_json, "starting", bool(given.get("verbose")))
     with scratch_folder() as scratch, watching:
         config = compose(given, Recipe(rank=given.get("lora.rank", RANK)))
         kept_data.keep_data(config.data, scratch, config.stores_samples)
-        meeting = start_join.request_meeting("finetune", given, options, nodes)
+        meeting = start.request_meeting("finetune", given, options, nodes)
         with open_command(config, meeting, is_json) as port:
             return _start_new_run(given, options, nodes, scratch, port)
 
@@ -125,7 +125,7 @@ def _start_new_run(
     recipe = _choose_recipe(given, scratch, nodes)
     if nodes > 1:
         options.setdefault("send", _default_send_option(given))
-        code = start_join.coordinate_run(given, options, "finetune", recipe, scratch, port=port)
+        code = start.coordinate_run(given, options, "finetune", recipe, scratch, port=port)
     else:
         arrangement = Arrangement.for_machines(given, None)
         request = None if given.arrange == "none" else ArrangeRequest(given, recipe, arrangement)
@@ -140,7 +140,7 @@ def _choose_recipe(given: Given, scratch: Path, nodes: int) -> Recipe:
     if given.arrange == "none":
         from thinwire.app.train.report.opening import show_preset
 
-        if layout := start_join.find_layout_setting(given):
+        if layout := start.find_layout_setting(given):
             recipe = recipe.add_reason(f"{Reason.ARRANGEMENT} none, since --{layout} is given")
         show_preset(console(bool(given.get("json"))), recipe.reasons)
     return recipe
@@ -186,7 +186,7 @@ def _resume_run(folder: Path, given: Given, options: dict[str, str]) -> int:
     outcome.expect(bool(settings.get("json")))
     if launcher.is_torchrun():
         return _resume_under_torchrun(folder, given)
-    nodes = start_join.parse_nodes(options.get("nodes") or str(stored.get("machines") or 1))
+    nodes = start.parse_nodes(options.get("nodes") or str(stored.get("machines") or 1))
     # A run that others could join may begin with one machine: in elastic training, or if its
     # arrangement has left the others out. The line that it prints still says how to meet.
     was_joinable = RunInfo.read_if_any(folder).meeting is not None
@@ -195,9 +195,9 @@ def _resume_run(folder: Path, given: Given, options: dict[str, str]) -> int:
     has_shrunk = stored.get("machines") == 1 and "parallel.sampling" in stored
     is_open = has_address or has_shrunk or settings.get("parallel.elastic")
     if nodes > 1 or (was_joinable and is_open):
-        values, options = start_join.restore_network_options(folder, given, options)
+        values, options = start.restore_network_options(folder, given, options)
         options.setdefault("send", _default_send_option(stored))
-        code = start_join.coordinate_run(given.add(values), options, "finetune")
+        code = start.coordinate_run(given.add(values), options, "finetune")
     else:
         code = _resume_alone(folder, stored, given, options)
     return print_next_commands(code, folder, settings)
@@ -218,7 +218,7 @@ def _resume_alone(
     folder: Path, stored: dict[str, Any], typed: Given, options: dict[str, str]
 ) -> int:
     """Resume a run on this machine, where one that had others is arranged again."""
-    measures = start_join.choose_rearranging(stored, typed, options) is Rearranging.MEASURED
+    measures = start.choose_rearranging(stored, typed, options) is Rearranging.MEASURED
     changes = by_name.select(typed, ~FOR_NEXT) if measures else dict(typed)
     config = resuming.load_to_resume(folder, changes, log=notify)
     if finish_export(config, folder, "finetune"):

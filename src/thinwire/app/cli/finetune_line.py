@@ -18,7 +18,7 @@ from thinwire.app.config.choices import RANK, Recipe, compose
 from thinwire.app.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.app.config.given import Given
 from thinwire.app.data import files
-from thinwire.app.launch import preparing
+from thinwire.app.launch import preflight
 from thinwire.app.launch.local import processes
 from thinwire.app.runs import adapter_config, out_folder, run_exports
 from thinwire.utils.console.screen import console, show_torch_loading, waiting
@@ -125,8 +125,8 @@ def make_recipe(given: Given, scratch: Path | None, nodes: int, trains: bool = F
     with show_torch_loading(to_stderr), processes.limit_import_overhead():
         config = compose(given, Recipe(rank=rank, others=others))
         out_folder.check_out_folder(config.out)
-        preparing.check_installation(config.device)
-        processes.preload_modules(preparing.modules_to_preload(config))
+        preflight.check_installation(config.device)
+        processes.preload_modules(preflight.modules_to_preload(config))
         from thinwire.app.planning.resolve.preset import choose_recipe
 
     def choose_and_describe() -> dict[str, Any]:

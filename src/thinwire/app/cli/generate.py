@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from thinwire.app.cli import several_machines, start_join
+from thinwire.app.cli import several_machines, start
 from thinwire.app.cli.run_options import build_run_parser, extract_settings
 from thinwire.app.cli.stand_in import open_as_run
 from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
@@ -22,7 +22,7 @@ from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.parser import Parser
 
 if TYPE_CHECKING:
-    from thinwire.app.launch.agent.opening import LastMeeting
+    from thinwire.app.launch.agent.port import LastMeeting
 
 _EXAMPLES = """examples:
   thinwire generate runs/one "What is 2 plus 2?"
@@ -157,7 +157,7 @@ def _open_job(
     def launch(last: LastMeeting | None) -> int:
         if nodes == 1:
             return launcher.launch(load_config(values), folder, request, words)
-        return start_join.coordinate_stored_job(
+        return start.coordinate_stored_job(
             folder, request, nodes, values, network, load_config, words[0], port, last
         )
 

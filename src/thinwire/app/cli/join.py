@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.cli.start_join import split_script_args
+from thinwire.app.cli.start import split_script_args
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.address import MeetingPoint, parse
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.field import PathKind
 from thinwire.app.config.quantities import get_ports
 from thinwire.app.data import files
-from thinwire.app.launch import preparing
+from thinwire.app.launch import preflight
 from thinwire.app.launch.agent import keys
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.pairing import staying
@@ -95,7 +95,7 @@ def _join_once(
 
 def _prepare_for_any_job() -> None:
     """Do the slow parts of joining that need no settings. Their results are cached."""
-    processes.preload_modules([*preparing.ALL_MODULES, "thinwire.app.launch.pairing.job"])
+    processes.preload_modules([*preflight.ALL_MODULES, "thinwire.app.launch.pairing.job"])
     import torch
 
     from thinwire import reference_hashes

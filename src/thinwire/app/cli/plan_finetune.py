@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire.app.cli import start_join
+from thinwire.app.cli import start
 from thinwire.app.cli.arguments import remove_options
 from thinwire.app.cli.finetune_line import make_recipe
 from thinwire.app.config.choices import Arrangement, Recipe
@@ -122,14 +122,14 @@ def _print_plan(plan: Document, given: Given, recipe: Recipe, surveyor: Copies) 
 
 def _require_arranging(given: Given, options: Mapping[str, str]) -> Given:
     """Return what is given, with ``--arrange``. Raises ConfigError if that leaves nothing open."""
-    if layout := start_join.find_layout_setting(given.drop(["parallel.pipeline"])):
+    if layout := start.find_layout_setting(given.drop(["parallel.pipeline"])):
         raise ConfigError(
             f"a plan chooses the layout itself; leave --{layout} out. --arrange all uses every "
             "machine"
         )
     if options.get("arrange") == "none":
         raise ConfigError("a plan chooses the layout itself; leave --arrange none out")
-    return start_join.add_arrange_option(given, options.get("arrange", "auto"))
+    return start.add_arrange_option(given, options.get("arrange", "auto"))
 
 
 def _parse_uploads(text: str | None) -> list[float]:
@@ -143,7 +143,7 @@ def _count_machines(
 ) -> int:
     """Return the number of machines. A single card or rate stands for those of all machines."""
     if given is not None:
-        nodes = start_join.parse_nodes(str(given))
+        nodes = start.parse_nodes(str(given))
     elif len(cards) > 1:
         nodes = len(cards)
     else:  # Who names a link asks about a second machine.

@@ -17,7 +17,7 @@ from thinwire.app.cli import generate
 from thinwire.app.config import plugins
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.requests import GenerateRequest
-from thinwire.app.launch.agent.opening import LastMeeting
+from thinwire.app.launch.agent.port import LastMeeting
 from thinwire.app.launch.pause import Backoff
 from thinwire.network import interfaces
 from thinwire.network.tls import sockets

@@ -7,12 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.cli import stand_in, start_join
-from thinwire.app.cli.opening import open_command
+from thinwire.app.cli import stand_in, start
 from thinwire.app.cli.run_options import extract_settings, get_setting_help
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch.agent.mistakes import share_config_errors
-from thinwire.app.launch.agent.opening import HeldPort
+from thinwire.app.launch.agent.port import HeldPort
+from thinwire.app.launch.opening import open_command
 from thinwire.app.runs import inference_settings, stored_settings
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.parser import Parser
@@ -20,9 +20,9 @@ from thinwire.utils.console.parser import Parser
 _OPTIONS = {
     "nodes": "the number of machines, this one included; the others type thinwire join, and "
     "meet this one as in training",
-    "via": start_join.OPTIONS["via"],
-    "listen": start_join.OPTIONS["listen"],
-    "with": start_join.OPTIONS["with"],
+    "via": start.OPTIONS["via"],
+    "listen": start.OPTIONS["listen"],
+    "with": start.OPTIONS["with"],
 }
 
 
@@ -46,7 +46,7 @@ def open_stored_job(
 ) -> Iterator[HeldPort | None]:
     """Do ``open_command`` for a run or a stand-in, with all ``options`` of a command."""
     values = extract_settings(dict(options))
-    request = start_join.request_meeting(command, values, select_options(options), nodes, folder)
+    request = start.request_meeting(command, values, select_options(options), nodes, folder)
     ports = {name: x for name, x in values.items() if name in ("link.ports", "plugin")}
     config = inference_settings.load_to_evaluate(folder, ports)
     with open_command(config, request, to_stderr=True) as port:
@@ -71,7 +71,7 @@ def count_nodes(folder: Path, options: Mapping[str, str], has_address: bool = Fa
     stored = StoredRun(folder).read_config()
     is_for_several = has_address or bool(options.keys() - {"nodes"})
     default = max(2, stored_settings.count_machines(stored)) if is_for_several else 1
-    nodes = start_join.parse_nodes(options.get("nodes", str(default)))
+    nodes = start.parse_nodes(options.get("nodes", str(default)))
     if nodes == 1 and is_for_several:
         option = min(options.keys() - {"nodes"}, default="address")
         raise ConfigError(f"--{option} is for several machines; raise --nodes")

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.cli import start_join
+from thinwire.app.cli import start
 from thinwire.app.cli.arguments import merge_settings
 from thinwire.app.cli.run_options import DTYPE, extract_settings
 from thinwire.app.config import by_name, spelling
@@ -140,7 +140,7 @@ def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict
     """
     config = by_name.build(values)
     is_joined = bool(options.keys() & {"via", "listen", "address", "with"})
-    nodes = start_join.parse_nodes(options.get("nodes", "2" if is_joined else "1"))
+    nodes = start.parse_nodes(options.get("nodes", "2" if is_joined else "1"))
     nproc = Arrangement.from_settings(extract_settings(dict(options))).nproc or 1
 
     def choose() -> dict[str, Any]:

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.cli.arguments import load_settings, parse_settings
-from thinwire.app.cli.finishing import finish_export
 from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.config.choices import compose
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data import files
 from thinwire.app.launch.agent.mistakes import share_config_errors
+from thinwire.app.launch.finishing import finish_export
 from thinwire.app.launch.local import launcher
 from thinwire.app.planning.resolve import resuming
 from thinwire.app.runs import stored_settings

@@ -16,9 +16,9 @@ from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.agent.versions import MismatchError
 from thinwire.app.launch.bug_report import BugReport, Report
 from thinwire.app.launch.failures import Failure
-from thinwire.app.launch.job import Contact, Job
 from thinwire.app.launch.local.workers import DEBOUNCE_S, Workers
 from thinwire.app.launch.messages import Phase, format_aborted, stop_reason
+from thinwire.app.launch.offer import Contact, WorkerJob
 from thinwire.app.launch.protocol.conversation import RpcEndpoint, choose_tick, read_clock
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import RunEnded, WrongKey
@@ -244,7 +244,9 @@ class Agent(RpcEndpoint, ABC):
         if self.exit_code is None:
             self.exit_code = int(code)
 
-    async def run_workers(self, workers: Workers, orders: Mapping[str, Any], job: Job) -> None:
+    async def run_workers(
+        self, workers: Workers, orders: Mapping[str, Any], job: WorkerJob
+    ) -> None:
         """Run this machine's ranks, and tell the coordinator how they have ended."""
         host = self.rank_address(str(orders["host"]))
         if not host:

@@ -20,15 +20,15 @@ from thinwire.app.config import by_name, plugins
 from thinwire.app.config.address import MeetingPoint, find_address, is_here, parse
 from thinwire.app.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.app.config.requests import DoctorRequest, Request, as_json
-from thinwire.app.launch import preparing
+from thinwire.app.launch import preflight
 from thinwire.app.launch.agent.agent import Agent
 from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.agent.versions import MismatchError
 from thinwire.app.launch.coordinator.coordinator import Coordinator
 from thinwire.app.launch.coordinator.no_recovery import GONE, NoRestartPolicy
-from thinwire.app.launch.job import Job
 from thinwire.app.launch.local.workers import Workers
 from thinwire.app.launch.messages import resume_command, resume_hint
+from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.app.runs import kept_data
 from thinwire.network import interfaces
@@ -164,7 +164,7 @@ class _PeerAgent(Agent):
         config, folder, request, workers, is_first = self._job
         try:
             if request in (None, DoctorRequest()):
-                return preparing.resolve_plan(config, workers.scratch, folder, is_first)
+                return preflight.resolve_plan(config, workers.scratch, folder, is_first)
         except ConfigError:
             if is_first or config.machines == 2:  # A middle stage may not need the data.
                 raise
@@ -250,7 +250,7 @@ class _PeerAgent(Agent):
             self.bug_report.use_folder(folder)
         if request is None and folder is not None:
             kept_data.store_kept_data(workers.scratch, folder)
-        job = Job(
+        job = WorkerJob(
             by_name.to_values(self.config),
             request=as_json(request),
             folder=None if folder is None else str(folder),

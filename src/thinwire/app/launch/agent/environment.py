@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from thinwire.app.config import plugins
 from thinwire.app.config.config import Config, ConfigError
-from thinwire.app.launch import preparing
+from thinwire.app.launch import preflight
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.local.workers import Workers
 from thinwire.app.launch.protocol import conversation
@@ -56,7 +56,7 @@ class Environment:
     def start_workers(self, config: Config, slot: int, is_script: bool) -> Workers:
         if is_script:
             return ScriptWorkers(config, slot)
-        return Workers(config, preparing.modules_to_preload(config), machine=slot)
+        return Workers(config, preflight.modules_to_preload(config), machine=slot)
 
     def handle_signals(
         self, handler: Callable[[int], object]
@@ -74,7 +74,7 @@ def preload_and_check(config: Config, trains: bool, keep_device: bool = True) ->
     """
     processes.preload_modules(["numpy", "thinwire.app.launch.local.worker"])
     if processes.can_fork():  # Otherwise the workers have to import the rest by themselves.
-        processes.preload_modules(preparing.modules_to_preload(config))
+        processes.preload_modules(preflight.modules_to_preload(config))
     import torch
 
     from thinwire import reference_hashes
@@ -82,13 +82,13 @@ def preload_and_check(config: Config, trains: bool, keep_device: bool = True) ->
     from thinwire.pipeline import engine
 
     torch.set_num_threads(1)  # or this process could not fork
-    preparing.warn_broken_packages()
+    preflight.warn_broken_packages()
     if not trains:  # A script chooses its devices by itself.
-        preparing.check_installation("cpu")
+        preflight.check_installation("cpu")
     elif keep_device or config.device == "cpu":
-        preparing.check_installation(config.device)
+        preflight.check_installation(config.device)
     else:
-        preparing.check_installation("auto")
+        preflight.check_installation("auto")
     if not keep_device:
         config = dataclasses.replace(config, device=device.device_or_auto(config.device))
     if trains:

@@ -19,7 +19,7 @@ from thinwire.app.data.files import expand_glob
 from thinwire.app.launch.agent import leftovers, versions
 from thinwire.app.launch.agent.agent import Agent
 from thinwire.app.launch.agent.environment import Environment
-from thinwire.app.launch.job import RunOffer
+from thinwire.app.launch.offer import RunOffer
 from thinwire.app.launch.pairing import pairs
 from thinwire.app.launch.pause import Backoff, Pause
 from thinwire.app.launch.protocol.conversation import TICK_S, read_clock, safe_join

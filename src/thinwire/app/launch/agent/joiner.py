@@ -17,9 +17,9 @@ from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.agent.shard_holder import ShardHolder
 from thinwire.app.launch.bug_report import Report
 from thinwire.app.launch.failures import Failure
-from thinwire.app.launch.job import Job, RunOffer
 from thinwire.app.launch.local.workers import Workers
 from thinwire.app.launch.messages import Phase, format_stopped, report_finishing, stop_reason
+from thinwire.app.launch.offer import RunOffer, WorkerJob
 from thinwire.app.launch.pause import Pause
 from thinwire.app.launch.protocol.conversation import SILENT_S, FileRequest, read_clock, safe_join
 from thinwire.app.launch.script.workers import ScriptWorkers
@@ -468,7 +468,7 @@ class Joiner(ShardHolder):
                 self._idle_workers = workers
                 closing.pop_all()
 
-    def make_job(self, orders: dict[str, Any]) -> Job:
+    def make_job(self, orders: dict[str, Any]) -> WorkerJob:
         """Return the work of this machine's workers, by the orders of the coordinator."""
         from thinwire.app.train import out_of_memory
 
@@ -477,7 +477,7 @@ class Joiner(ShardHolder):
             # A GPU may vanish in a sleep. The ranks then have to fail, and not take the CPU.
             changes["device"] = self.environment.describe_devices(self.config).kind
         command = self.format_resume_command(self.folder)
-        return Job(
+        return WorkerJob(
             by_name.to_values(self.config) | changes,
             request=self.offer.request,
             folder=str(self.folder),

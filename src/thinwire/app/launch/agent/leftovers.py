@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from thinwire.app.launch.job import Source
+from thinwire.app.launch.offer import Source
 from thinwire.app.launch.protocol.conversation import partial_path
 from thinwire.app.launch.transfer.inputs import (
     RECEIVED,

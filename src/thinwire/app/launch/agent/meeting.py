@@ -27,12 +27,12 @@ from thinwire.app.config.requests import (
     StoredRunRequest,
     as_json,
 )
-from thinwire.app.launch import preparing
+from thinwire.app.launch import preflight
 from thinwire.app.launch.agent import kept_meeting, keys
 from thinwire.app.launch.agent.environment import Environment, preload_and_check
 from thinwire.app.launch.agent.guest import list_code
 from thinwire.app.launch.agent.joiner import Joiner
-from thinwire.app.launch.agent.opening import (
+from thinwire.app.launch.agent.port import (
     Opening,
     StartRequest,
     describe_command,
@@ -41,9 +41,9 @@ from thinwire.app.launch.agent.opening import (
     print_awaited,
 )
 from thinwire.app.launch.bug_report import BugReport
-from thinwire.app.launch.job import RunOffer, Source
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.local.scratch import scratch_folder
+from thinwire.app.launch.offer import RunOffer, Source
 from thinwire.app.launch.pairing import pairs
 from thinwire.app.launch.pairing.reception import Invitation, Reception
 from thinwire.app.launch.protocol.conversation import SILENT_S, read_clock
@@ -456,9 +456,9 @@ def _collect_inputs(
     if not (request.script or request.is_doctor or request.stored_job):
         run_data.keep_run_data(config, scratch, request.resume)
     if request.arrange_job:
-        config = preparing.check_inputs(config, scratch)
+        config = preflight.check_inputs(config, scratch)
     elif not (request.script or request.stored_job):
-        config = preparing.resolve_plan(ResolvedConfig.freeze(config), scratch, request.resume)
+        config = preflight.resolve_plan(ResolvedConfig.freeze(config), scratch, request.resume)
     elif request.stored_job and request.resume:
         config = _check_stored_job(config, request.stored_job, request.resume, scratch, has_weights)
     has_data = not isinstance(request.stored_job, GenerateRequest)

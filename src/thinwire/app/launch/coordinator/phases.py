@@ -25,7 +25,7 @@ from collections.abc import Sequence
 
 from thinwire.app.launch.coordinator.records import Machine
 from thinwire.app.launch.failures import Failure
-from thinwire.app.launch.job import RunOffer
+from thinwire.app.launch.offer import RunOffer
 from thinwire.app.launch.pause import Pause
 
 

@@ -17,7 +17,7 @@ from thinwire.app.launch.coordinator.records import Machine, State
 from thinwire.app.launch.coordinator.roster import Vacancy
 from thinwire.app.launch.coordinator.totals import TrafficTotals
 from thinwire.app.launch.failures import format_restart
-from thinwire.app.launch.job import RunOffer
+from thinwire.app.launch.offer import RunOffer
 from thinwire.app.launch.protocol.conversation import SILENT_S, read_clock
 from thinwire.app.launch.transfer import inputs
 from thinwire.app.planning.simulation.costs import Route

@@ -27,10 +27,9 @@ from thinwire.app.config.requests import (
     as_json,
     is_training,
 )
-from thinwire.app.launch import messages, preparing
+from thinwire.app.launch import messages, preflight
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure, Remedy
-from thinwire.app.launch.job import Job
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.local.supervisor import Supervisor
 from thinwire.app.launch.local.workers import Workers
@@ -41,6 +40,7 @@ from thinwire.app.launch.messages import (
     print_exit_reason,
     resume_command,
 )
+from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.planning.arrange.rearranging import record_resume
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.runs import kept_data, stored_settings
@@ -127,12 +127,12 @@ def _launch_workers(
     given = config.given
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
     config = _resolve_and_check(config, request)
-    preparing.warn_idle_device(config, request, any(arg.startswith("--device") for arg in argv))
-    modules = preparing.modules_to_preload(config)
+    preflight.warn_idle_device(config, request, any(arg.startswith("--device") for arg in argv))
+    modules = preflight.modules_to_preload(config)
     if processes.can_fork():
         with waiting(console(config.json), "loading libraries …"):
             processes.preload_modules(modules)
-    preparing.warn_broken_packages()
+    preflight.warn_broken_packages()
     # The workers start before the data is read: tokenizers and downloads leave threads behind, with
     # which this process could not fork, and workers that are not forked can import meanwhile.
     with (
@@ -150,7 +150,9 @@ def _launch_workers(
             return by_address.launch(config, folder, request, workers, argv)
         supervisor = Supervisor(workers, BugReport(folder))
         if isinstance(request, ArrangeRequest):
-            job = Job(by_name.to_values(config), request=as_json(request), scratch=str(scratch))
+            job = WorkerJob(
+                by_name.to_values(config), request=as_json(request), scratch=str(scratch)
+            )
             result = supervisor.run_or_fall_back(job)
             if isinstance(result, Failure) and result.code == 1 and config.out and not folder:
                 supervisor.bug_report.use_folder(Path(config.out))  # The run has no folder yet.
@@ -167,8 +169,8 @@ def _resolve_and_check(config: Config, request: Request) -> ResolvedConfig:
     to_stderr = config.json or not is_training(request)
     with show_torch_loading(to_stderr), processes.limit_import_overhead():
         resolved = resolve(config, log=notify)
-        preparing.check_installation(resolved.device)
-        preparing.check_setup(resolved, request)
+        preflight.check_installation(resolved.device)
+        preflight.check_setup(resolved, request)
     return resolved
 
 
@@ -184,7 +186,7 @@ def _run_job(
     from thinwire.app.train.checkpoint import run_data
 
     if request in (None, DoctorRequest()):
-        config = preparing.resolve_plan(config, scratch, folder)
+        config = preflight.resolve_plan(config, scratch, folder)
     is_new = folder is None and request is None
     earlier = None if folder is None else EarlierOptions(folder)
     if is_new:
@@ -196,7 +198,7 @@ def _run_job(
             RunInfo.record_launch(folder, command=command)
         if not is_new:
             record_resume(folder, config)
-    job = Job(
+    job = WorkerJob(
         by_name.to_values(config),
         request=as_json(request),
         folder=None if folder is None else str(folder),
@@ -238,7 +240,7 @@ def _advise_more_machines(failure: Failure, folder: Path) -> Failure:
 
 
 def _train_and_recover(
-    supervisor: Supervisor, job: Job, folder: Path, retries: bool
+    supervisor: Supervisor, job: WorkerJob, folder: Path, retries: bool
 ) -> int | Failure:
     """Let the workers train.
 

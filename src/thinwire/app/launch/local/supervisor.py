@@ -6,7 +6,6 @@ import time
 
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure, format_restart
-from thinwire.app.launch.job import Job
 from thinwire.app.launch.local.workers import Workers
 from thinwire.app.launch.messages import (
     format_aborted,
@@ -14,6 +13,7 @@ from thinwire.app.launch.messages import (
     resume_command,
     resume_hint,
 )
+from thinwire.app.launch.offer import WorkerJob
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import notify
 from thinwire.utils.signals import handle_signals
@@ -37,7 +37,7 @@ class Supervisor:
         self.bug_report = bug_report
         self._distrusts_kernels = False
 
-    def run(self, job: Job) -> int | Failure:
+    def run(self, job: WorkerJob) -> int | Failure:
         """Let the workers do a job, and return its exit code or its failure."""
         workers = self.workers
         is_aborted = False
@@ -68,7 +68,7 @@ class Supervisor:
         self._distrusts_kernels |= isinstance(result, Failure) and result.suspects_kernels
         return result
 
-    def run_or_fall_back(self, job: Job) -> int | Failure:
+    def run_or_fall_back(self, job: WorkerJob) -> int | Failure:
         """Run a job that stores nothing, and once more if plain torch may avoid its failure."""
         result = self.run(job)
         if isinstance(result, int) or not result.suspects_kernels or self.workers.has_conversed:

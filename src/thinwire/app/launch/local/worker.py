@@ -42,10 +42,9 @@ from thinwire.app.generate.generate import run_generation
 from thinwire.app.jobs import compare
 from thinwire.app.jobs.arrange import Decision, choose_arrangement
 from thinwire.app.jobs.doctor import run_doctor
-from thinwire.app.launch import preparing
+from thinwire.app.launch import preflight
 from thinwire.app.launch.error_reports import make_failure
 from thinwire.app.launch.failures import Failure
-from thinwire.app.launch.job import Job
 from thinwire.app.launch.local import stdin, workers
 from thinwire.app.launch.messages import (
     Command,
@@ -55,6 +54,7 @@ from thinwire.app.launch.messages import (
     print_exit_reason,
     resume_command,
 )
+from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.launch.protocol.rank_client import RankClient
 from thinwire.app.launch.script import rank as script
 from thinwire.app.launch.worker_reports import Reporter, describe_installation
@@ -118,7 +118,7 @@ class WorkerContext(ProcessInfo):
 
 
 def run_rank(
-    job: Job, worker_dir: Path, local_rank: int, attach_stop: Callable[[Stop], None]
+    job: WorkerJob, worker_dir: Path, local_rank: int, attach_stop: Callable[[Stop], None]
 ) -> int:
     """Run one rank of a job, and return its exit code.
 
@@ -146,7 +146,7 @@ def run_rank(
 
 
 def _run_builtin_job(
-    job: Job, worker_dir: Path, local_rank: int, attach_stop: Callable[[Stop], None]
+    job: WorkerJob, worker_dir: Path, local_rank: int, attach_stop: Callable[[Stop], None]
 ) -> int:
     rank = job.first_rank + local_rank
     config = job.config
@@ -214,7 +214,7 @@ def _run_builtin_job(
         return run_guarded(context, connect_and_run)
 
 
-def should_stay_alive(job: Job) -> bool:
+def should_stay_alive(job: WorkerJob) -> bool:
     """Return whether this worker should wait for another job after this one."""
     if not isinstance(from_json(job.request), ArrangeRequest):
         return False
@@ -222,7 +222,7 @@ def should_stay_alive(job: Job) -> bool:
     return len(devices.choose_all(job.config.device)) == 1
 
 
-def _init_local_group(config: Config, job: Job, worker_dir: Path, rank: int) -> None:
+def _init_local_group(config: Config, job: WorkerJob, worker_dir: Path, rank: int) -> None:
     # These stay set for the later groups of links, replicas and tensor parallelism.
     os.environ.update(interfaces.make_variables(interfaces.LOOPBACK))
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
@@ -230,7 +230,7 @@ def _init_local_group(config: Config, job: Job, worker_dir: Path, rank: int) -> 
     dist.init_process_group("gloo", f"file://{worker_dir / name}", timeout, config.processes, rank)
 
 
-def _dispatch_job(config: Config, job: Job, context: WorkerContext, worker_dir: Path) -> None:
+def _dispatch_job(config: Config, job: WorkerJob, context: WorkerContext, worker_dir: Path) -> None:
     plugins.load_all(config.plugin, quiet=True)  # The starter has said what is not loaded.
     if job.offer is not None:
         _check_revision(config, job.offer.revision)
@@ -244,7 +244,7 @@ def _dispatch_job(config: Config, job: Job, context: WorkerContext, worker_dir: 
         with share_models():
             chosen = arrange_machines(resolved, context, request, scratch, folder)
             if chosen is not None:
-                arrangement = preparing.finalize_arrangement(chosen, request, scratch)
+                arrangement = preflight.finalize_arrangement(chosen, request, scratch)
                 write_json(worker_dir / workers.ARRANGED, arrangement)
         return
     # Under thinwire start, each machine has made its run folder beforehand.

@@ -24,9 +24,9 @@ from typing import Any
 from thinwire.app.config.config import PLAIN_KERNELS, Config
 from thinwire.app.launch.bug_report import Report
 from thinwire.app.launch.failures import Failure
-from thinwire.app.launch.job import Job
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.messages import Phase, print_exit_reason
+from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.train.checkpoint.stop import Stop, Stopped, block_signals
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console, notify
@@ -92,7 +92,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         self._first_rank = 0
         self._earlier_phase: Phase | None = None  # of the workers that these replace
         self._trains = False
-        self._job: Job | None = None
+        self._job: WorkerJob | None = None
         self._reported_bytes = 0
         self._reports: list[Report] = []
         self._has_conversed = False
@@ -139,7 +139,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def _stderr_path(self, local_rank: int) -> Path:
         return self.scratch / f"stderr-{local_rank}"
 
-    def submit_job(self, job: Job) -> None:
+    def submit_job(self, job: WorkerJob) -> None:
         """Give the workers their job."""
         self._job = job
         self._first_rank = job.first_rank
@@ -384,7 +384,7 @@ def main(arguments: Sequence[str]) -> int:
     local_rank = int(arguments[1])
     orders = _PipeReader()
     while True:
-        job = parse_record(Job, json.loads((scratch / _JOB).read_bytes()))
+        job = parse_record(WorkerJob, json.loads((scratch / _JOB).read_bytes()))
         code = worker.run_rank(job, scratch, local_rank, orders.attach_stop)
         if code or not worker.should_stay_alive(job):
             return code

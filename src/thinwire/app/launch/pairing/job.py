@@ -14,7 +14,7 @@ from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.spelling import KEPT
 from thinwire.app.launch.agent import leftovers
 from thinwire.app.launch.agent.joiner import Joiner
-from thinwire.app.launch.job import Job, RunOffer
+from thinwire.app.launch.offer import RunOffer, WorkerJob
 from thinwire.app.launch.pairing import folders, pairs
 from thinwire.app.launch.pairing.job_process import Ending, report_ending
 from thinwire.app.launch.transfer.inputs import download_dir, expected_files
@@ -141,7 +141,7 @@ class JobJoiner(Joiner):
             record = dataclasses.replace(record, is_unfinished=not is_complete, step=step)
         folders.write_record(path, record)
 
-    def make_job(self, orders: dict[str, Any]) -> Job:
+    def make_job(self, orders: dict[str, Any]) -> WorkerJob:
         job = super().make_job(orders)
         config = self.accept_settings(job.settings)  # The orders may change settings too.
         _check_outputs(config, self.config.get_ranks(int(orders["slot"])).start)

@@ -24,7 +24,7 @@ from thinwire.app.config import plugins
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch.error_reports import make_failure
 from thinwire.app.launch.failures import Failure
-from thinwire.app.launch.job import Job
+from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.launch.protocol.rank_client import RankClient
 from thinwire.app.launch.script import ddp, entry_point
 from thinwire.app.launch.script.guard import ScriptGuard
@@ -49,7 +49,7 @@ class ScriptError(ValueError):
 
 
 def run_rank(
-    job: Job,
+    job: WorkerJob,
     rank: int,
     attach_stop: Callable[[Stop], None],
     report_failure: Callable[[Failure], None],
@@ -73,7 +73,7 @@ def run_rank(
     return 0
 
 
-def _run_script(job: Job, rank: int, stop: ScriptStop) -> None:
+def _run_script(job: WorkerJob, rank: int, stop: ScriptStop) -> None:
     assert job.offer is not None
     assert job.contact is not None
     config = job.config

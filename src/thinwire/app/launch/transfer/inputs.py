@@ -20,8 +20,8 @@ from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data import cards, hub
 from thinwire.app.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
 from thinwire.app.data.places import make_absolute, use_slashes
-from thinwire.app.launch.job import Source
 from thinwire.app.launch.local import processes
+from thinwire.app.launch.offer import Source
 from thinwire.app.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.app.launch.script import code, entry_point
 from thinwire.app.launch.transfer.receiving import ExpectedFile, receive_files

@@ -12,8 +12,6 @@ from typing import Any
 
 from thinwire.app.cli import relay
 from thinwire.app.cli.arguments import load_settings, parse_settings, split_operands
-from thinwire.app.cli.finishing import export_patiently, finish_export, hint_resume_on_abort
-from thinwire.app.cli.opening import open_command
 from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.cli.settings_help import START_HELP
 from thinwire.app.config import by_name
@@ -23,10 +21,12 @@ from thinwire.app.config.config import JOINED, Config, ConfigError
 from thinwire.app.config.field import Role
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
-from thinwire.app.launch import preparing
+from thinwire.app.launch import preflight
 from thinwire.app.launch.agent import kept_meeting, keys
-from thinwire.app.launch.agent.opening import HeldPort, LastMeeting, StartRequest
+from thinwire.app.launch.agent.port import HeldPort, LastMeeting, StartRequest
+from thinwire.app.launch.finishing import export_patiently, finish_export, hint_resume_on_abort
 from thinwire.app.launch.messages import show_activity
+from thinwire.app.launch.opening import open_command
 from thinwire.app.launch.script import entry_point
 from thinwire.app.planning.arrange import rearranging
 from thinwire.app.planning.arrange.rearranging import FOR_NEXT, Rearranging
@@ -413,7 +413,7 @@ def coordinate_stored_job(
         port=port,
     )
     with show_activity(True, "starting", is_verbose=False):  # stdout has only the results.
-        check = functools.partial(preparing.check_setup, request=job)
+        check = functools.partial(preflight.check_setup, request=job)
         return meeting.start_run(config, request, check).code
 
 

@@ -11,8 +11,8 @@ import contextlib
 from collections.abc import Iterator
 
 from thinwire.app.config.config import Config
-from thinwire.app.launch import preparing
-from thinwire.app.launch.agent.opening import HeldPort, StartRequest, hold_port
+from thinwire.app.launch import preflight
+from thinwire.app.launch.agent.port import HeldPort, StartRequest, hold_port
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.pairing.waking import wake_pairs
 from thinwire.utils.console.screen import show_torch_loading
@@ -40,5 +40,5 @@ def open_command(
             processes.preload_modules(["numpy", "torch"])
             # Workers that are not forked import the rest by themselves, but a coordinator needs it.
             if request is not None or processes.can_fork():
-                processes.preload_modules(preparing.modules_to_preload(config))
+                processes.preload_modules(preflight.modules_to_preload(config))
         yield port

@@ -143,7 +143,7 @@ class Contact:
 
 
 @dataclasses.dataclass(frozen=True)
-class Job:
+class WorkerJob:
     """The work of one machine's workers.
 
     Attributes:
@@ -174,7 +174,7 @@ class Job:
     defers_stop: bool = False
     opens: bool = True
 
-    def without_kernels(self) -> Job:
+    def without_kernels(self) -> WorkerJob:
         """Return this job with ``--kernels plain``, which the run does not store."""
         settings = {**self.settings, "kernels": PLAIN_KERNELS}
         usual = {**self.usual_settings, "kernels": self.config.kernels}
