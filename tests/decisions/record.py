@@ -33,7 +33,7 @@ from thinwire.app.jobs import arrange, preview
 from thinwire.app.launch.agent import meeting
 from thinwire.app.launch.agent import port as opening
 from thinwire.app.launch.coordinator.collector import CheckpointCollector
-from thinwire.app.launch.local import launcher, processes, worker, workers
+from thinwire.app.launch.local import files, launcher, processes, worker
 from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.planning.arrange import sites
 from thinwire.app.planning.estimate import work
@@ -191,7 +191,7 @@ class Recorder:
         """Do the job of the first rank that measures machines."""
         scratch = Path(tempfile.mkdtemp(dir=self.scratch))
         worker._dispatch_job(job.config, job, None, scratch)
-        return json.loads((scratch / workers.ARRANGED).read_bytes())
+        return json.loads((scratch / files.ARRANGED).read_bytes())
 
     def arrange_machines(self, config, context, request, scratch, folder):
         data = task_of(config).load_data(config, scratch)

@@ -11,8 +11,9 @@ from tests.chaos import KEY
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch import bug_report
-from thinwire.app.launch.bug_report import BugReport, Report
+from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.error_reports import make_failure
+from thinwire.app.launch.report import Report
 from thinwire.app.launch.worker_reports import Reporter
 from thinwire.app.runs import out_folder, run_folder
 from thinwire.models.kernel_trial import find_fault

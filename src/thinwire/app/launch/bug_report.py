@@ -7,39 +7,17 @@ machines sends them to the coordinator.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import datetime
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from thinwire.app.launch.report import Report
 from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.utils.console.details import DETAILS_FILE, log_details
 from thinwire.utils.console.words import printable
 
-_MAX_CHARS = 60_000  # of a report; a longer one is cut in its middle
 _MAX_TOTAL_CHARS = 20_000_000  # of a command, whose ranks may fail for days
-
-
-@dataclasses.dataclass(frozen=True)
-class Report:
-    """Some lines for the log.
-
-    Attributes:
-        is_shown: Whether it is a line on kernels, which the screens show too.
-        is_failure: Whether it says how a process has failed.
-    """
-
-    text: str
-    is_shown: bool = False
-    is_failure: bool = False
-
-    def shorten(self) -> Report:
-        """Return this report with a text that fits into a message."""
-        if len(self.text) <= _MAX_CHARS:
-            return self
-        kept = _MAX_CHARS // 2 - 2
-        return dataclasses.replace(self, text=f"{self.text[:kept]} … {self.text[-kept:]}")
 
 
 class BugReport:

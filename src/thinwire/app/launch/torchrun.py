@@ -21,12 +21,13 @@ from thinwire.app.config import spelling
 from thinwire.app.config.choices import Recipe, compose
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.requests import Request, StoredRunRequest
-from thinwire.app.launch.bug_report import BugReport, Report
+from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.local import worker
 from thinwire.app.launch.local.scratch import scratch_folder
 from thinwire.app.launch.messages import print_exit_reason, torchrun_resume_command
 from thinwire.app.launch.rendezvous import Rendezvous, open_rendezvous
+from thinwire.app.launch.report import Report
 from thinwire.app.launch.worker_reports import Reporter
 from thinwire.app.planning.arrange.rearranging import record_resume
 from thinwire.app.planning.resolve import device

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from importlib import metadata
 
 import thinwire
-from thinwire.app.launch.bug_report import Report
+from thinwire.app.launch.report import Report
 from thinwire.native import library
 from thinwire.utils import nvidia, optional_kernels
 from thinwire.utils.errors import PeerAborted, iter_causes, list_modules

@@ -14,12 +14,13 @@ from thinwire.app.config.config import Config
 from thinwire.app.launch.agent import versions
 from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.agent.versions import MismatchError
-from thinwire.app.launch.bug_report import BugReport, Report
+from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.local.workers import DEBOUNCE_S, Workers
 from thinwire.app.launch.messages import Phase, format_aborted, stop_reason
 from thinwire.app.launch.offer import Contact, WorkerJob
 from thinwire.app.launch.protocol.conversation import RpcEndpoint, choose_tick, read_clock
+from thinwire.app.launch.report import Report
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import RunEnded, WrongKey
 from thinwire.network.tls.key import Key

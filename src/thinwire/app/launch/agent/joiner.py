@@ -15,13 +15,13 @@ from thinwire.app.config import by_name
 from thinwire.app.config.requests import ArrangeRequest, from_json
 from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.agent.shard_holder import ShardHolder
-from thinwire.app.launch.bug_report import Report
 from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.local.workers import Workers
 from thinwire.app.launch.messages import Phase, format_stopped, report_finishing, stop_reason
 from thinwire.app.launch.offer import RunOffer, WorkerJob
 from thinwire.app.launch.pause import Pause
 from thinwire.app.launch.protocol.conversation import SILENT_S, FileRequest, read_clock, safe_join
+from thinwire.app.launch.report import Report
 from thinwire.app.launch.script.workers import ScriptWorkers
 from thinwire.app.launch.transfer import receiving
 from thinwire.app.planning.arrange.report import format_duration

@@ -10,10 +10,10 @@ from typing import Any
 
 from rich.console import Console
 
-from thinwire.app.launch.bug_report import Report
 from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.offer import RunOffer
 from thinwire.app.launch.protocol.conversation import SILENT_S, FileRange, RpcEndpoint, read_clock
+from thinwire.app.launch.report import Report
 from thinwire.app.launch.transfer.sending import StageSender
 from thinwire.app.runs.checkpoint.reachable import ShardId
 from thinwire.network.tls.link import Link

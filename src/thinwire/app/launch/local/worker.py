@@ -45,7 +45,7 @@ from thinwire.app.jobs.doctor import run_doctor
 from thinwire.app.launch import preflight
 from thinwire.app.launch.error_reports import make_failure
 from thinwire.app.launch.failures import Failure
-from thinwire.app.launch.local import stdin, workers
+from thinwire.app.launch.local import files, stdin
 from thinwire.app.launch.messages import (
     Command,
     Phase,
@@ -132,7 +132,7 @@ def run_rank(
         stdin.use_shared_stdin()
     if job.offer is not None and job.offer.script:
         rank = job.first_rank + local_rank
-        report_failure = workers.make_failure_writer(worker_dir, rank)
+        report_failure = files.make_failure_writer(worker_dir, rank)
         return script.run_rank(job, rank, attach_stop, report_failure)
     request = from_json(job.request)
     # A chat ends if nobody reads its output, whereas other jobs go on.
@@ -154,22 +154,22 @@ def _run_builtin_job(
     if rank >= size:
         config = by_name.build({**job.settings, **dict.fromkeys(_FIRST_REPLICA_ONLY)})
     keeps_phase = local_rank == 0 or config.parallel.keep_going
-    write_phase = workers.make_phase_writer(worker_dir) if keeps_phase else None
+    write_phase = files.make_phase_writer(worker_dir) if keeps_phase else None
 
     def resume_line(folder: Path) -> str:
         return job.offer.again if job.offer else resume_command(folder, config.address)
 
-    workers.keep_stack_of_crash(worker_dir, local_rank)
+    files.keep_stack_of_crash(worker_dir, local_rank)
     context = WorkerContext(
         rank,
         size,
         local_rank,
         len(config.get_ranks(config.get_machine(rank))),
         init_group=partial(_init_local_group, config, job, worker_dir, rank),
-        report_failure=workers.make_failure_writer(worker_dir, rank),
-        reporter=Reporter(partial(workers.write_report, worker_dir)),
+        report_failure=files.make_failure_writer(worker_dir, rank),
+        reporter=Reporter(partial(files.write_report, worker_dir)),
         resume_command=resume_line,
-        on_result=partial(workers.mark_json_printed, worker_dir),
+        on_result=partial(files.mark_json_printed, worker_dir),
         stop=Stop(write_phase, reports_stop=local_rank == 0),
         memory_options=task_of(config).memory_options,
         config=config if job.request is None else None,
@@ -178,10 +178,10 @@ def _run_builtin_job(
         echoes_progress=job.offer is not None and local_rank == 0 and rank % size > 0,
         interruption=job.interruption,
         usual_settings=job.usual_settings,
-        defer_stop=partial(workers.write_stopped, worker_dir) if job.defers_stop else None,
+        defer_stop=partial(files.write_stopped, worker_dir) if job.defers_stop else None,
         shows_overview=job.opens,
-        answering=worker_dir / workers.ANSWERING,
-        on_conversation=partial(workers.mark_conversation, worker_dir),
+        answering=worker_dir / files.ANSWERING,
+        on_conversation=partial(files.mark_conversation, worker_dir),
     )
     attach_stop(context.stop)
     # The starter passes an interrupt on. Some supervisors send SIGTERM to all processes at once.
@@ -204,7 +204,7 @@ def _run_builtin_job(
             raise
         client.close()
 
-    status_line.share(worker_dir / workers.SHOWN)
+    status_line.share(worker_dir / files.SHOWN)
     status_line.report("meeting the other processes")
     request = from_json(job.request)
     is_scoring = isinstance(request, EvalRequest)
@@ -226,7 +226,7 @@ def _init_local_group(config: Config, job: WorkerJob, worker_dir: Path, rank: in
     # These stay set for the later groups of links, replicas and tensor parallelism.
     os.environ.update(interfaces.make_variables(interfaces.LOOPBACK))
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
-    name = workers.TRAINING if job.request is None else workers.REQUEST  # Each needs a new file.
+    name = files.TRAINING if job.request is None else files.REQUEST  # Each needs a new file.
     dist.init_process_group("gloo", f"file://{worker_dir / name}", timeout, config.processes, rank)
 
 
@@ -245,7 +245,7 @@ def _dispatch_job(config: Config, job: WorkerJob, context: WorkerContext, worker
             chosen = arrange_machines(resolved, context, request, scratch, folder)
             if chosen is not None:
                 arrangement = preflight.finalize_arrangement(chosen, request, scratch)
-                write_json(worker_dir / workers.ARRANGED, arrangement)
+                write_json(worker_dir / files.ARRANGED, arrangement)
         return
     # Under thinwire start, each machine has made its run folder beforehand.
     has_folder = job.resumed or job.offer is not None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
-import faulthandler
 import json
 import math
 import os
@@ -16,22 +15,22 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import PLAIN_KERNELS, Config
-from thinwire.app.launch.bug_report import Report
 from thinwire.app.launch.failures import Failure
-from thinwire.app.launch.local import processes
-from thinwire.app.launch.messages import Phase, print_exit_reason
+from thinwire.app.launch.local import files, processes
+from thinwire.app.launch.messages import Phase
 from thinwire.app.launch.offer import WorkerJob
+from thinwire.app.launch.report import Report
 from thinwire.app.train.checkpoint.stop import Stop, Stopped, block_signals
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console, notify
 from thinwire.utils.console.words import Status
-from thinwire.utils.disk import patiently, write_json
+from thinwire.utils.disk import patiently
 from thinwire.utils.json_records import parse_record
 from thinwire.utils.ram import available_memory, count_oom_kills
 from thinwire.utils.signals import SIGNALS
@@ -44,23 +43,6 @@ _TERMINATED = 128 + signal.SIGTERM
 _STOP_S = 3.0
 _CAUSE_S = 1.0
 _OOM_KILLS_S = 30.0  # between two readings of the kernel's counter
-#: The files in the workers' temporary folder.
-_JOB = "job.json"
-_PHASE = "phase.json"
-_FAILURE = "error-{}.json"
-_REPORTS = "reports.jsonl"
-_CRASH = "crash-{}"
-_CONVERSED = "conversed"
-_IDLE = "idle-{}"
-_PRINTED = "printed"
-_STOPPED = "stopped.json"
-ANSWERING = "answering"
-ARRANGED = "arranged.json"
-SHOWN = "shown"
-#: The workers of one machine meet at these.
-TRAINING = "training"
-REQUEST = "request"
-_FAILURE_BYTES = 8192
 #: With these signals, native code ends its own process.
 _CRASHES = ("SIGSEGV", "SIGABRT", "SIGBUS", "SIGILL", "SIGFPE")
 
@@ -122,8 +104,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def restart(self, config: Config, may_lose_replicas: bool) -> None:
         """Replace workers that have failed and have been stopped."""
         self._earlier_phase = self.phase
-        reports = self.scratch.glob(_FAILURE.format("*"))
-        names = TRAINING, REQUEST, _PHASE, _STOPPED
+        reports = self.scratch.glob(files.FAILURE.format("*"))
+        names = files.TRAINING, files.REQUEST, files.PHASE, files.STOPPED
         for path in (*(self.scratch / name for name in names), *reports):
             path.unlink(missing_ok=True)
         self._give_up_at = math.inf
@@ -146,10 +128,10 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         self._trains = job.request is None and not self._is_script
         self._oom_kills.clear()
         self._read_oom_kills()
-        status_line.share(self.scratch / SHOWN)
-        (self.scratch / _JOB).write_text(json.dumps(dataclasses.asdict(job)), encoding="utf-8")
+        status_line.share(self.scratch / files.SHOWN)
+        (self.scratch / files.JOB).write_text(json.dumps(dataclasses.asdict(job)), encoding="utf-8")
         for index, process in enumerate(self.processes):
-            (self.scratch / _IDLE.format(index)).unlink(missing_ok=True)
+            (self.scratch / files.IDLE.format(index)).unlink(missing_ok=True)
             send_byte(process, 0)
 
     def _read_oom_kills(self) -> None:
@@ -159,14 +141,14 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def exit_codes(self) -> list[int | None]:
         """Return the exit code of each worker; 0 if it waits for another job, None if it works."""
         return [
-            0 if (self.scratch / _IDLE.format(index)).exists() else process.poll()
+            0 if (self.scratch / files.IDLE.format(index)).exists() else process.poll()
             for index, process in enumerate(self.processes)
         ]
 
     @property
     def arrangement(self) -> dict[str, Any]:
         """The result of ``finalize_arrangement``, if the first worker has arranged a run."""
-        path = self.scratch / ARRANGED
+        path = self.scratch / files.ARRANGED
         return json.loads(path.read_bytes()) if path.exists() else {}
 
     @property
@@ -176,7 +158,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
 
     def _read_phase(self) -> Phase | None:
         try:
-            record = json.loads(patiently((self.scratch / _PHASE).read_bytes))
+            record = json.loads(patiently((self.scratch / files.PHASE).read_bytes))
         except FileNotFoundError:
             return None
         return Phase(record["phase"], Path(record["folder"]))
@@ -185,19 +167,19 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def stopped(self) -> Stopped | None:
         """Where the run has saved and stopped, if the job leaves it to this process to say so."""
         with contextlib.suppress(OSError, ValueError):
-            return Stopped(**json.loads((self.scratch / _STOPPED).read_bytes()))
+            return Stopped(**json.loads((self.scratch / files.STOPPED).read_bytes()))
         return None
 
     @property
     def has_conversed(self) -> bool:
         """Whether a chat has begun to read messages, which new workers would not know."""
-        return self._has_conversed or (self.scratch / _CONVERSED).exists()
+        return self._has_conversed or (self.scratch / files.CONVERSED).exists()
 
     def take_reports(self) -> list[Report]:
         """Return what the workers have reported since the last call."""
         reports = self._reports
         self._reports = []
-        with contextlib.suppress(OSError), (self.scratch / _REPORTS).open("rb") as file:
+        with contextlib.suppress(OSError), (self.scratch / files.REPORTS).open("rb") as file:
             file.seek(self._reported_bytes)
             for line in file:
                 if not line.endswith(b"\n"):  # It is being written.
@@ -215,8 +197,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         """
         if time.monotonic() < self.signaled_at + DEBOUNCE_S:
             return True  # A wrapper has passed on what the terminal has sent.
-        if signum == signal.SIGINT and (self.scratch / ANSWERING).exists():
-            (self.scratch / ANSWERING).unlink(missing_ok=True)  # A chat ends only its answer.
+        if signum == signal.SIGINT and (self.scratch / files.ANSWERING).exists():
+            (self.scratch / files.ANSWERING).unlink(missing_ok=True)  # A chat ends only its answer.
             self.signaled_at = time.monotonic()
             return True
         running = [process for process in self.processes if process.poll() is None]
@@ -291,7 +273,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
             return failure
         stack = ""
         with contextlib.suppress(OSError):
-            stack = (self.scratch / _CRASH.format(local_rank)).read_text("utf-8", "replace")
+            stack = (self.scratch / files.CRASH.format(local_rank)).read_text("utf-8", "replace")
         self._reports.append(Report(f"{failure.reason}\n{stack}".strip(), is_failure=True))
         # torch aborts if CUDA fails in a destructor, and bitsandbytes exits if a launch fails.
         config = self._job.config
@@ -319,7 +301,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
 
     def read_failure(self, local_rank: int) -> Failure | None:
         """Return a worker's report of its failure, if it has written a complete one."""
-        path = self.scratch / _FAILURE.format(self._first_rank + local_rank)
+        path = self.scratch / files.FAILURE.format(self._first_rank + local_rank)
         try:
             return parse_record(Failure, json.loads(path.read_bytes()))
         except (OSError, ValueError):
@@ -351,7 +333,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         """End all workers, and delete their files."""
         self.stop()
         self._has_conversed = self.has_conversed
-        if (self.scratch / _PRINTED).exists():
+        if (self.scratch / files.PRINTED).exists():
             outcome.expect(False)
         self._folder.cleanup()
         if self.signal:
@@ -384,11 +366,11 @@ def main(arguments: Sequence[str]) -> int:
     local_rank = int(arguments[1])
     orders = _PipeReader()
     while True:
-        job = parse_record(WorkerJob, json.loads((scratch / _JOB).read_bytes()))
+        job = parse_record(WorkerJob, json.loads((scratch / files.JOB).read_bytes()))
         code = worker.run_rank(job, scratch, local_rank, orders.attach_stop)
         if code or not worker.should_stay_alive(job):
             return code
-        (scratch / _IDLE.format(local_rank)).touch()
+        (scratch / files.IDLE.format(local_rank)).touch()
         orders.jobs.acquire()
 
 
@@ -414,58 +396,3 @@ class _PipeReader:
             elif self._stop is not None:
                 self._stop.request(byte[0])
         os._exit(1)
-
-
-def make_phase_writer(scratch: Path) -> Callable[[str, Path], None]:
-    """Return the function by which a worker tells the starting process of a new phase."""
-    return lambda name, folder: write_json(scratch / _PHASE, {"phase": name, "folder": str(folder)})
-
-
-def write_stopped(scratch: Path, stopped: Stopped) -> None:
-    """Tell the starting process where the run has saved and stopped."""
-    with contextlib.suppress(OSError):
-        write_json(scratch / _STOPPED, {"step": stopped.step, "steps": stopped.steps})
-
-
-def mark_json_printed(scratch: Path) -> None:
-    """Tell the starting process that a worker prints the one document of ``--json``."""
-    with contextlib.suppress(OSError):
-        (scratch / _PRINTED).touch()
-
-
-def mark_conversation(scratch: Path) -> None:
-    """Tell the starting process that a chat begins to read messages."""
-    with contextlib.suppress(OSError):
-        (scratch / _CONVERSED).touch()
-
-
-def write_report(scratch: Path, report: Report) -> None:
-    """Give the starting process a report for the run's log."""
-    line = json.dumps(dataclasses.asdict(report.shorten()))
-    with contextlib.suppress(OSError), (scratch / _REPORTS).open("ab", buffering=0) as file:
-        file.write(f"{line}\n".encode())  # One call appends it, so no other worker gets between.
-
-
-def keep_stack_of_crash(scratch: Path, local_rank: int) -> None:
-    """Let Python write its stack into a file if native code ends this process."""
-    with contextlib.suppress(OSError):
-        faulthandler.enable((scratch / _CRASH.format(local_rank)).open("wb"))
-
-
-def make_failure_writer(scratch: Path, rank: int) -> Callable[[Failure], None]:
-    """Return the function by which a worker reports its failure.
-
-    The disk space for that is taken now, since the failure may be a full disk.
-    """
-    path = scratch / _FAILURE.format(rank)
-    with contextlib.suppress(OSError):
-        path.write_bytes(b" " * _FAILURE_BYTES)
-
-    def write_failure(failure: Failure) -> None:
-        try:
-            with path.open("r+", encoding="utf-8") as file:
-                file.write(json.dumps(dataclasses.asdict(failure)))
-        except OSError:
-            print_exit_reason(f"error: {failure.reason}")
-
-    return write_failure
