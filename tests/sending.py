@@ -13,9 +13,9 @@ import signal
 import tempfile
 from pathlib import Path
 
+from tests.app.train_line import read_arguments
 from tests.chaos import SOON_REPLACED, Cluster
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.tasks.registry import task_of
 

@@ -14,9 +14,9 @@ from benchmarks.data_parallel import adaptive_compression, replicated_pipeline
 from benchmarks.finetune.step_account import account_for_steps
 from benchmarks.quality import measure
 from benchmarks.quality.cases import Case
+from tests.app.train_line import read_arguments
 from tests.blocks import ROOT
 from tests.forks import Fork
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config import by_name
 from thinwire.app.planning.resolve import consistency, spec_checks
 from thinwire.app.tools.bench.pipeline import shaped

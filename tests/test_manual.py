@@ -21,12 +21,12 @@ import transformers
 
 import thinwire as tw
 from scripts import reference
+from tests.app.train_line import read_arguments
 from tests.blocks import ROOT, blocks
 from tests.distributed.pool import Pool
 from tests.forks import done
 from thinwire.app.cli import main
 from thinwire.app.cli.arguments import load_settings, parse_settings, split_operands
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config import by_name
 from thinwire.app.config.choices import compose
 from thinwire.app.planning.arrange import sites

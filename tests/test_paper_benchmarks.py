@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.papers import aq_sgd_clock, aq_sgd_guarantee, aq_sgd_replicas, paper_size
 from benchmarks.papers import clock_runs as clock
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.spelling import to_toml

@@ -29,7 +29,8 @@ from torch.distributed.fsdp import fully_shard
 import thinwire as tw
 from benchmarks.common.runs import document, read_document
 from benchmarks.data_parallel.rare_exchanges import COMMON, FOUR_BITS, LOCAL, SMALL
-from thinwire.app.cli.train import read_arguments
+from thinwire.app.cli.train import parse_request
+from thinwire.app.config.choices import compose
 from thinwire.app.planning.resolve.choosing import build_sampler
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.tasks.batches import Batch
@@ -50,7 +51,7 @@ def compute_loss(model: nn.Module, batch: Batch) -> Tensor:
 def train(mesh: DeviceMesh, spec: str, seed: int, rounds: int) -> dict[str, Any]:
     """Return the validation loss of a run, and the mean bytes that a replica has sent."""
     options = f"{COMMON} {SMALL} {LOCAL} --parallel.data {REPLICAS} --train.seed {seed}"
-    config = complete_config(read_arguments(options.split()), REPLICAS)
+    config = complete_config(compose(parse_request(options.split()).given), REPLICAS)
     task = task_of(config)
     samples = task.build_splits(config, task.read_data(config, None))
     batches = build_sampler(config, task, samples.training).iter_steps()

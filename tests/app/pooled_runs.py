@@ -19,8 +19,8 @@ from rich.console import Console
 from safetensors.torch import load_file
 
 import thinwire as tw
+from tests.app.train_line import parse_train_args
 from thinwire import ranks
-from thinwire.app.cli.train import parse_train_args
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.planning.resolve.choosing import choose_defaults
 from thinwire.app.planning.resolve.resolve import Launcher, resolve

@@ -13,10 +13,12 @@ from tests.app.launch.scripted import write_shards
 from tests.app.runs.test_new_folder import content, fill
 from tests.app.train.test_run_comparison import make_run
 from tests.blocks import ROOT
-from thinwire.app.cli import main, start
+from thinwire.app.cli import main
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.agent import meeting
 from thinwire.app.launch.coordinator.totals import TrafficTotals
+from thinwire.app.launch.job import Job
 from thinwire.app.launch.script import checks, closing
 from thinwire.app.launch.transfer.copies import CheckpointCopy
 from thinwire.app.runs import run_folder
@@ -122,7 +124,7 @@ def test_start_refuses_the_checkpoints_of_another_run_before_anybody_joins(tmp_p
     write_shards(tmp_path / parent, 3, "other")
     shutil.rmtree(tmp_path / parent / "rank-0")
     with pytest.raises(ConfigError, match=r"disk holds checkpoints of another run in .*rank-1"):
-        start._validate_run(None, by_name.build({"checkpoint.dir": "disk"}))
+        meeting._check_job(by_name.build({"checkpoint.dir": "disk"}), Job("start"))
 
 
 def test_the_folders_of_copies_keep_the_users_files(tmp_path):

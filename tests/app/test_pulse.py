@@ -71,7 +71,7 @@ def run_slowly(*words):
 
     status_line.STILL_S = -2
     status_line._TICK_S = 0.1
-    finetune.print_next_commands = lambda code, *_: time.sleep(0.5) or code
+    finetune.print_next_commands = lambda *_: time.sleep(0.5)
     return forks.command(words)
 
 

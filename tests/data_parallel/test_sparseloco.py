@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.tools.check.ranks import together
 from thinwire.app.train.report.overview import few_rounds_warning

@@ -33,7 +33,7 @@ from thinwire.app.jobs import arrange, preview
 from thinwire.app.launch.agent import meeting
 from thinwire.app.launch.agent import port as opening
 from thinwire.app.launch.coordinator.collector import CheckpointCollector
-from thinwire.app.launch.local import files, launcher, processes, worker
+from thinwire.app.launch.local import files, processes, starter, worker
 from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.planning.arrange import sites
 from thinwire.app.planning.estimate import work
@@ -212,15 +212,15 @@ class Recorder:
         raise Over
 
     def run_coordinator(self, setup, request, *_):
-        if request.stored_job:
+        if request.stored_request:
             self.note(setup.offer.settings)
-        if request.stored_job or self.is_unmet:
+        if request.stored_request or self.is_unmet:
             raise Over
         with scripted.Loop() as clock:
             run = scripted.Run(Path(tempfile.mkdtemp(dir=self.scratch)), clock)
             run.own.phase_name = "training"
             run.serve_setup(setup)
-            machines = run.machines("desk", *map(str, range(1, request.nodes)))
+            machines = run.machines("desk", *map(str, range(1, request.machines.nodes)))
             self.await_training(run, machines, setup)
             while self.events[:1] in (["lose"], ["gain"]):
                 if self.next_event() == "lose":
@@ -268,8 +268,8 @@ class Recorder:
     def replace_machines(self, patch):
         """Let the commands meet this object instead of processes, sockets and devices."""
         idle = SimpleNamespace(scratch=self.scratch, start=lambda *_: None, signal=None)
-        patch.setattr(launcher, "Workers", lambda *_: contextlib.nullcontext(idle))
-        patch.setattr(launcher.Supervisor, "run", lambda x, job: self.supervise_job(x.workers, job))
+        patch.setattr(starter, "Workers", lambda *_: contextlib.nullcontext(idle))
+        patch.setattr(starter.Supervisor, "run", lambda x, job: self.supervise_job(x.workers, job))
         patch.setattr(processes, "can_fork", lambda: False)
         patch.setattr(worker, "arrange_machines", self.arrange_machines)
         patch.setattr(preview, "preview_data", self.preview_data)

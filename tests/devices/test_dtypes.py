@@ -14,9 +14,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import thinwire as tw
 from tests.app.train.distributed.test_pretrained import options as llama_on_chats
+from tests.app.train_line import read_arguments
 from tests.devices.common import losses, on_an_accelerator, on_cuda, simulated, started, thinwire
 from tests.models import saved, todays
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.choices import Recipe
 from thinwire.app.planning import precision
 from thinwire.app.planning.arithmetic import resolve_arithmetic

@@ -8,8 +8,8 @@ from safetensors.torch import load_file
 
 import thinwire as tw
 from tests.app import pooled_runs as runs
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.export.export import export_run
 from thinwire.app.runs.inference_settings import load_to_evaluate
 from thinwire.app.runs.metrics import read_metrics

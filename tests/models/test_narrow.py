@@ -5,8 +5,8 @@ import torch
 import transformers
 
 import thinwire as tw
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.planning.precision import prepare_stage
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models.quantized import QuantizedLinear

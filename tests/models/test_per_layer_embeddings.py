@@ -10,10 +10,10 @@ import transformers
 from torch.nn import functional
 
 import thinwire as tw
+from tests.app.train_line import read_arguments
 from tests.devices.common import losses, thinwire
 from tests.models import todays
 from tests.models.test_tables import TABLE, TOKENS, count_bytes, model_of
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models.columns import whole_name

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
+from tests.app.train_line import read_arguments
 from tests.models import todays
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.tasks.pretrained.model import Pretrained
 
 TOKENS = torch.arange(25, 53).view(2, 14)

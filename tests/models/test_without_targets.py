@@ -5,8 +5,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.planning.precision import load_stages
 from thinwire.app.tasks.base import IGNORED
 from thinwire.app.tasks.pretrained.model import Pretrained

@@ -11,6 +11,7 @@ import pytest
 
 from thinwire.app.config.address import MeetingPoint
 from thinwire.app.launch.agent import port as opening
+from thinwire.app.launch.machines import Machines
 from thinwire.network import interfaces
 
 LAPTOP = {
@@ -91,7 +92,7 @@ def note_for(monkeypatch, host):
     """Return the note of a run that listens at port 7000, and is dialled at port 8000."""
     install(monkeypatch, LAPTOP)
     monkeypatch.setattr(MeetingPoint, "look_up", lambda self, option: [])
-    return opening._reachability_warning(MeetingPoint(host, 8000), 7000, opening.StartRequest(2))
+    return opening._reachability_warning(MeetingPoint(host, 8000), 7000, Machines())
 
 
 def test_start_warns_of_a_private_address_unless_it_is_that_of_a_vpn(monkeypatch):

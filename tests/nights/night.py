@@ -21,13 +21,15 @@ from thinwire.app.config import by_name
 from thinwire.app.config.choices import Arrangement, Recipe, compose
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import ArrangeRequest
-from thinwire.app.launch.agent import meeting
+from thinwire.app.launch.agent import meeting, offering
 from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.agent.joiner import Joiner
 from thinwire.app.launch.coordinator.coordinator import Coordinator
 from thinwire.app.launch.coordinator.log import LOG
 from thinwire.app.launch.coordinator.phases import Ended, Gathering, Paused
 from thinwire.app.launch.failures import MAX_RESTARTS, Failure
+from thinwire.app.launch.job import Job
+from thinwire.app.launch.machines import Machines
 from thinwire.app.planning.arrange.rearranging import Rearranging, read_first_request
 from thinwire.app.planning.resolve.device import Description
 from thinwire.app.runs import metrics, migration, result
@@ -142,10 +144,11 @@ class Command(Environment):
         else:
             config = by_name.build(stored) if resume else compose(given, None, arrangement)
         scratch = self.computer.folder
-        request = meeting.StartRequest(
-            nodes,
-            resume=resume,
-            arrange_job=job,
+        request = Job(
+            "start",
+            folder=resume,
+            request=job,
+            machines=Machines(nodes),
             scratch=scratch,
             given=given,
             rearranging=rearranging,
@@ -153,7 +156,7 @@ class Command(Environment):
         fields = {"settings": by_name.to_values(config), "has_own_head": None}
         fields["stages"] = night.plan_stages(nodes)
         try:
-            setup = meeting.prepare_run(config, request, _KEY, fields)
+            setup = offering.make_setup(config, request, _KEY, fields)
         except ConfigError as error:
             self.show(f"error: {error}")
             return 2

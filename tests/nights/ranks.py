@@ -94,7 +94,7 @@ class Workers(contextlib.AbstractContextManager, RpcEndpoint):
         RpcEndpoint.__init__(self, self.command.make_link())
         self.command.dial(self.link, None, None, "")
         card = [self.link.name.hex(), "127.0.0.1", 1]
-        self.send("rank", attempt=job.contact.attempt, rank=job.first_rank, card=card, store=0)
+        self.send("rank", attempt=job.contact.attempt, rank=job.first_rank, card=card)
         self.command.night.find_group(self).members[job.first_rank] = self
 
     def on_cards(self, own, others, store):

@@ -22,7 +22,8 @@ from tests.ports import reserve_port
 from thinwire.app.config import spelling
 from thinwire.app.config.requests import GenerateRequest
 from thinwire.app.generate import generate
-from thinwire.app.launch.local import launcher
+from thinwire.app.launch import launcher
+from thinwire.app.launch.job import Job
 from thinwire.app.planning import arithmetic
 from thinwire.app.planning.arrange.cards import GPUSpec, parse_cards
 from thinwire.app.runs import inference_settings
@@ -112,7 +113,7 @@ def serve_rank(folder, dtype):
     ):
         config = inference_settings.load_to_generate(folder / "run", {})
         request = GenerateRequest("", chat=True, converses=True, serves=True)
-        return launcher.launch(config, folder / "run", request)
+        return launcher.launch(Job("serve", config, folder / "run", request))
 
 
 if __name__ == "__main__":

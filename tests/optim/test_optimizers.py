@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests.app.train_line import read_arguments
 from tests.blocks import PLUGINS
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config import plugins
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve.resolve import resolve

@@ -8,7 +8,8 @@ import pytest
 from tests import forks
 from tests.app.pooled_runs import TINY, text_in
 from thinwire.app.cli import main
-from thinwire.app.launch.local import launcher, workers
+from thinwire.app.launch import launcher
+from thinwire.app.launch.local import workers
 
 
 @pytest.mark.parametrize(

@@ -5,15 +5,19 @@ import re
 import socket
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests import forks
 from tests.app.tasks.pretrained import finetuning
 from tests.ports import reserve_port
-from thinwire.app.config.config import Config, LinkConfig
 from thinwire.app.launch import opening
-from thinwire.app.launch.agent.port import StartRequest, open_port
+from thinwire.app.launch.agent.port import open_port
+from thinwire.app.launch.job import Job
+from thinwire.app.launch.local import processes
+from thinwire.app.launch.machines import Machines
 from thinwire.utils import running
 from thinwire.utils.console import details, screen
 from thinwire.utils.console.words import Detail, Status
@@ -23,7 +27,7 @@ FINETUNE = ["finetune", "base", "chats.jsonl", "--steps=1", "--arrange=none", *f
 
 def test_the_port_is_taken_before_the_imports_and_is_then_handed_over(monkeypatch):
     port = reserve_port()
-    request = StartRequest(2, listen=f"127.0.0.1:{port}", paired="none")
+    machines = Machines(2, is_joined=True, listen=f"127.0.0.1:{port}", paired="none")
     dialled = []
 
     def dial(modules):
@@ -31,12 +35,29 @@ def test_the_port_is_taken_before_the_imports_and_is_then_handed_over(monkeypatc
             dialled.append(os.environ.get(running.PROGRESS_VARIABLE))
 
     monkeypatch.setattr(opening.processes, "preload_modules", dial)
-    with opening.open_command(Config(), request, to_stderr=True) as held:
+    with opening.open_command(Job("start", machines=machines), to_stderr=True) as job:
         assert dialled
         assert all(dialled)  # Other commands can name this one by now.
-        later = open_port(StartRequest(2, listen=request.listen, port=held), LinkConfig())
-        assert later.listener is held.opening.listener
+        later = open_port(job)
+        assert later.listener is job.port.listener
     assert later.listener.fileno() == -1
+
+
+def count_refused_forks():
+    refusals = 0
+    for _ in range(300):
+        thread = threading.Thread(target=int)
+        thread.start()
+        thread.join()
+        refusals += not processes.can_fork()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        print(refusals, processes.can_fork())
+
+
+def test_a_thread_prevents_forks_only_until_it_has_been_joined(tmp_path):
+    with forks.Fork(count_refused_forks, tmp_path) as process:
+        assert process.communicate(60) == ("0 False\n", "")
 
 
 def test_a_log_has_passing_states_but_keeps_details_for_the_run(tmp_path, capsys, monkeypatch):

@@ -12,12 +12,12 @@ import transformers
 
 from tests import forks, hubs
 from tests.app.generate.test_chat import FINETUNE, SYSTEM, TOKENS, chat, expected_turns, prepare
+from tests.app.train_line import parse_train_args
 from tests.chaos import KEY, Cluster
 from thinwire.app.cli import main
 from thinwire.app.cli.export import parse_export_args
 from thinwire.app.cli.finetune_line import add_model_and_data
 from thinwire.app.cli.stand_in import fit_to_memory, open_as_run
-from thinwire.app.cli.train import parse_train_args
 from thinwire.app.runs.stored_run import StoredRun
 
 QUESTION = "one two"

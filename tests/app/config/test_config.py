@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config import by_name, config, quantities, spelling
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.quantities import get_latency, get_rate

@@ -10,8 +10,8 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.app.train_line import read_arguments
 from thinwire.app.cli import main
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config import foreign
 from thinwire.app.config.config import ConfigError, TrainConfig
 from thinwire.app.planning.resolve.consistency import complete_config

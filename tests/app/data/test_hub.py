@@ -9,8 +9,8 @@ from urllib.parse import unquote
 
 import pytest
 
+from tests.app.train_line import read_arguments
 from tests.hubs import serving
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.data import records, tables
 from thinwire.app.launch.transfer import inputs
 from thinwire.utils.console.screen import console

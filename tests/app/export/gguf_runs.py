@@ -14,8 +14,8 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
 from tests.app.tasks.pretrained.test_adapters import as_stored
+from tests.app.train_line import read_arguments
 from tests.models import todays
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.export import pretrained
 from thinwire.app.tasks.pretrained.base_model import kept_files
 from thinwire.app.tasks.pretrained.model import Pretrained

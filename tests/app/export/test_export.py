@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.app.train_line import read_arguments
 from tests.models import saved
 from tests.models.families import CLASSIFIERS, FAMILIES, tokens
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.export import pretrained
 from thinwire.app.tasks.pretrained.model import Pretrained
 

@@ -22,11 +22,12 @@ import transformers
 from tests import forks
 from tests.app.generate.test_chat import FINETUNE, QUESTIONS, TOKENS, expected_turns, prepare
 from tests.models import todays
-from thinwire.app.cli import generate, main, serve
+from thinwire.app.cli import main, serve
 from thinwire.app.generate.serve import answer_orders
 from thinwire.app.generate.serving import engine
 from thinwire.app.generate.serving import server as http_server
 from thinwire.app.generate.serving.request import ApiError, parse_request
+from thinwire.app.launch import launcher
 from thinwire.models.generate import StageMemoryError
 
 HELLO = [{"role": "user", "content": "Hello"}]
@@ -127,7 +128,7 @@ class ScriptedGenerator:
 
 def serve_script(*words):
     """Run the command, with scripted ranks in its own process and a queue of two."""
-    generate.launcher.launch = lambda *_: answer_orders(ScriptedGenerator(), True, CONTEXT)
+    launcher.launch = lambda *_: answer_orders(ScriptedGenerator(), True, CONTEXT)
     engine._MAX_WAITING = 2
     http_server._KEEP_ALIVE_S = 0.2
     return forks.command(("serve", "model", "--port=0", *words))

@@ -26,7 +26,6 @@ from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.agent.joiner import Joiner
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.coordinator.coordinator import Coordinator
-from thinwire.app.launch.coordinator.no_recovery import NoRestartPolicy
 from thinwire.app.launch.coordinator.start import Setup
 from thinwire.app.launch.coordinator.totals import TrafficTotals
 from thinwire.app.launch.offer import RunOffer
@@ -220,9 +219,6 @@ class Run:
     def start_script(self, settings=None):
         self.start(settings, offer={"run": None, "script": ["own.py"]}, folder=None)
 
-    def start_by_address(self, settings=None):
-        self._serve(_build_config(settings), lambda run: NoRestartPolicy(run, {}, "LINE"))
-
     def serve_setup(self, setup):
         self._serve(setup.offer.config, lambda run: meeting.make_policy(run, setup))
 
@@ -260,7 +256,7 @@ class Run:
         name = f"rank of {machine.host}"
         wire = self.coordinator.find_link(f"{name} {orders['attempt']}".encode(), (HERE, HERE))
         card = [name, HERE, 1]
-        wire.says("rank", attempt=orders["attempt"], rank=orders["slot"], card=card, store=0)
+        wire.says("rank", attempt=orders["attempt"], rank=orders["slot"], card=card)
         if step is not None:
             wire.says("knock", step=step)
         self.wait()

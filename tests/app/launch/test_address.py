@@ -1,32 +1,9 @@
-"""Addresses at which machines meet, and the order of the machines there."""
-
-from types import SimpleNamespace
+"""Addresses at which machines meet."""
 
 import pytest
 
 from thinwire.app.config.address import MeetingPoint, parse
 from thinwire.app.config.config import ConfigError
-from thinwire.app.launch.coordinator.no_recovery import assign_slots
-from thinwire.app.runs.checkpoint.reachable import ShardId
-
-
-@pytest.mark.parametrize(
-    ("parts", "order"),
-    [
-        (((), (), ()), "abc"),
-        (((0, 1), (4, 5), (2, 3)), "acb"),
-        (((4,), (), ()), "bca"),
-        (((0,), (0,), (9,)), "abc"),  # copies of one folder, and a part that has no place now
-    ],
-)
-def test_a_resumed_run_gives_each_machine_its_former_ranks(
-    parts: tuple[tuple[int, ...], ...], order: str
-) -> None:
-    machines = [
-        SimpleNamespace(host=name, shards={ShardId(rank, 0, "") for rank in own})
-        for name, own in zip("abc", parts, strict=True)
-    ]
-    assert "".join(machine.host for machine in assign_slots(machines, 2)) == order
 
 
 @pytest.mark.parametrize(

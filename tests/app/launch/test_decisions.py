@@ -4,15 +4,16 @@ The tests write the messages of the other ends and set the clock, as ``scripted`
 """
 
 import json
-import signal
 
 import pytest
 
 from tests.app.launch import scripted
-from tests.app.launch.scripted import ARRANGE, HERE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
+from tests.app.launch.scripted import ARRANGE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
 from thinwire.app.config import by_name
-from thinwire.app.launch.agent import by_address, meeting
+from thinwire.app.launch.agent import meeting, offering
 from thinwire.app.launch.coordinator import log, phases
+from thinwire.app.launch.job import Job
+from thinwire.app.launch.machines import Machines
 from thinwire.app.launch.offer import RunOffer
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.network.tls.dialling import WrongKey
@@ -139,7 +140,7 @@ def test_the_others_learn_how_to_resume_until_the_run_is_complete(run, phase_nam
     desk, laptop = run.machines("desk", "laptop")
     RunInfo.update(run.folder, committed=4)
     run.own.phase_name = phase_name
-    desk.says("leaving", code=130, why="stopped", is_mismatch=False)
+    desk.says("leaving", code=130, why="stopped")
     run.wait()
     assert laptop.ending == (1, f"error: desk: stopped{remedy}")
 
@@ -451,69 +452,6 @@ def test_a_new_join_ends_a_job_that_waits_for_a_killed_machine(run):
     assert desk.ending == (1, "error: laptop (rank 1) has left; type the same lines again")
 
 
-# The same line on each machine.
-
-
-def test_the_same_line_starts_the_ranks_once_it_is_typed_everywhere(run):
-    run.start_by_address({"machines": 3})
-    laptop, desk = run.machines("laptop", "desk")
-    assert laptop.lines == ["desk and laptop wait for 1 more machine; type there: LINE"]
-    cloud, surplus = run.machines("cloud", "surplus")
-    assert [slots_of(machine) for machine in (desk, laptop, cloud)] == [[0], [1], [2]]
-    assert cloud.lines == ["the output is on desk"]
-    assert surplus.ending == (2, "error: desk, laptop and cloud are there already")
-
-
-def test_a_mistake_in_the_same_line_ends_the_machines_that_wait(run):
-    run.start_by_address({"machines": 3})
-    desk, laptop = run.machines("desk", "laptop")
-    laptop.says("leaving", code=2, why="run.toml is missing", is_mismatch=False)
-    run.wait(2)
-    assert desk.ending == (2, "error: laptop: run.toml is missing")
-
-
-def test_a_lost_connection_is_blamed_on_the_machine_that_is_silent(run):
-    run.start_by_address()
-    desk, laptop = run.machines("desk", "laptop")
-    desk.fails("the connection is gone", consequence=True)
-    run.wait(1)
-    assert desk.ending is None
-    laptop.silent = 3
-    run.wait(2)
-    assert desk.ending == (1, "error: laptop: it was ended, or its network is down")
-
-
-def test_a_port_that_cannot_be_reached_is_named_with_its_machine(run):
-    run.start_by_address()
-    desk, laptop = run.machines("desk", "laptop")
-    run.rank(desk)
-    run.rank(laptop).says("unreachable", name="rank of desk", why="timed out")
-    run.wait()
-    code, line = desk.ending
-    assert code == 2
-    assert line.startswith(f"error: laptop can't reach desk at {HERE} port 1 (timed out); open")
-
-
-def test_a_stop_is_explained_though_rank_0_is_on_another_machine(run):
-    run.start_by_address()
-    desk = run.machine("desk", [(1, 0)])
-    run.machine("laptop", [(0, 0)]).says("stopping", number=signal.SIGINT)
-    run.wait()
-    assert desk.lines[-1] == "laptop (rank 0) stops the run, since Ctrl-C was pressed there"
-
-
-@pytest.mark.parametrize(("keep_going", "code"), [(True, 0), (False, 1)])
-def test_the_same_line_outlasts_a_failed_machine_only_with_keep_going(run, keep_going, code):
-    run.start_by_address({"parallel.data": 2, "parallel.keep_going": keep_going})
-    desk, laptop = run.machines("desk", "laptop")
-    run.own.phase_name = "training"
-    laptop.fails("rank 1 was killed", code=137, killed=True)
-    run.wait()
-    desk.says("ended", code=0)
-    run.wait()
-    assert desk.ending[0] == code
-
-
 # A machine that joins.
 
 
@@ -552,20 +490,6 @@ def test_a_machine_waits_for_a_silent_coordinator_unless_its_port_is_closed(
     assert "type there: AGAIN, then join again here" in capsys.readouterr().err
 
 
-def test_machines_with_the_same_line_name_each_setting_that_differs(new_joiner, monkeypatch):
-    here = {"settings": {"train.steps": "4", "model.dim": "32"}, "plugins": ""}
-    there = {"settings": {"train.steps": "8", "model.dim": "32", "seed": "1"}, "plugins": "ab"}
-    job = by_address._Job(by_name.build({}), None, "no training", None, is_first=False)
-    monkeypatch.setattr(by_address, "Environment", lambda: new_joiner().environment)
-    peer = by_address._PeerAgent((HERE, 1), None, "LINE", here, job)
-    differences = peer._find_mismatches(there | {"host": "desk", "name": "laptop"})
-    assert [line.partition(";")[0] for line in differences] == [
-        "seed is 1 on desk and not given on laptop",
-        "train.steps is 8 on desk and 4 on laptop",
-        "plugins on desk and laptop differ",
-    ]
-
-
 # The relay, the key and the line that resumes a run.
 
 
@@ -579,10 +503,13 @@ def test_the_loss_and_the_return_of_a_relay_are_each_said_once(capsys):
 
 
 def test_the_verbose_line_that_resumes_a_run_repeats_how_the_machines_meet(monkeypatch):
-    request = meeting.StartRequest(3, address="desk", listen="29600", sent=["data", "model"])
-    assert meeting._format_resume_command("run", request) == "thinwire start --resume run --nodes 3"
-    monkeypatch.setattr(meeting, "is_verbose", lambda: True)
-    assert meeting._format_resume_command("run", request) == (
+    request = Job("start", machines=Machines(address="desk", listen="29600", send="data,model"))
+    assert (
+        offering._format_resume_command("run", request, 3)
+        == "thinwire start --resume run --nodes 3"
+    )
+    monkeypatch.setattr(offering, "is_verbose", lambda: True)
+    assert offering._format_resume_command("run", request, 3) == (
         "thinwire start --resume run --nodes 3 --address desk --listen 29600 --send data,model"
     )
 

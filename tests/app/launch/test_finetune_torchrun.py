@@ -16,7 +16,7 @@ from tests.app.launch.test_finetune import SHORT, assert_peft_reads_the_trained_
 from tests.models import saved
 from tests.ports import reserve_port
 from thinwire.app.cli import main
-from thinwire.app.launch.rendezvous import Rendezvous
+from thinwire.app.launch.rendezvous import Rendezvous, open_store
 from thinwire.app.runs import run_folder
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, SAMPLES
 from thinwire.app.runs.metrics import read_metrics
@@ -138,19 +138,39 @@ def test_a_mistake_ends_all_ranks_in_one_line_and_leaves_the_folder_free(
     assert not [*office.glob("run/*")]
 
 
+@pytest.mark.parametrize(
+    "line",
+    [pytest.param(FINETUNE, marks=pytest.mark.long), ["train", "--quick"]],
+    ids=lambda line: line[0],
+)
+def test_ranks_with_other_settings_name_the_setting_before_they_read_data(line, tmp_path):
+    if line == FINETUNE:
+        prepare(tmp_path)
+    port = reserve_port()
+    line = [*line, "--out=run"]
+    with (
+        start_rank(0, tmp_path, port, "--train.lr=0.25", line=line) as first,
+        start_rank(1, tmp_path, port, "--train.lr=0.5", line=line) as second,
+    ):
+        for rank in (first, second):
+            (error,) = rank.communicate(100)[1].splitlines()
+            assert rank.returncode == 2
+            assert "train.lr is 0.25 on rank 0 and 0.5 on rank 1; type the same line" in error
+    assert not (tmp_path / "run").exists()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("signum", [None, signal.SIGTERM, signal.SIGINT])
-def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(
-    signum, tmp_path, monkeypatch
-):
+def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(signum, tmp_path):
     prepare(tmp_path)
     port = reserve_port()
     timeout = f"--pipeline.first-deadline={60 if signum else 6}"
-    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-    monkeypatch.setenv("MASTER_PORT", str(port))
     with start_rank(0, tmp_path, port, timeout) as first:
-        slow_rank = Rendezvous(1, 2, verbose=False)  # It never gets as far as gloo.
+        # It agrees with all that the first rank says, but never gets as far as gloo.
+        slow_rank = Rendezvous(open_store("127.0.0.1", port, 60), 1, 2, verbose=False)
         slow_rank.meet(60)
+        for name in ("given", "settings"):
+            slow_rank.gather(name, slow_rank._store.get(f"{name}/0").decode())
         while "waiting for rank 1" not in first.err.read_text():
             assert first.poll() is None, first.err.read_text()
             time.sleep(0.05)

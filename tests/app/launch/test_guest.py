@@ -197,7 +197,7 @@ def test_the_printed_line_allows_code_for_a_model_that_names_a_kernel(tmp_path):
 def test_a_refusal_is_shown_even_before_the_starting_machine_is_ready(run, capsys):
     run.start()
     laptop = run.connect("laptop")
-    laptop.says("leaving", code=2, why="it differs", is_mismatch=True)
+    laptop.says("leaving", code=2, why="it differs")
     laptop.end()
     run.wait()
     assert "laptop is not in the run: it differs" in capsys.readouterr().out

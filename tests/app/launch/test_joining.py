@@ -15,8 +15,8 @@ import thinwire
 from tests import forks
 from tests.app.launch.hosts import hosts
 from tests.app.pooled_runs import TINY, Ending, digests, run, text_in
+from tests.app.train_line import read_arguments
 from tests.chaos import KEY, Cluster
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.launch.transfer import inputs
 from thinwire.utils.console.screen import console
 

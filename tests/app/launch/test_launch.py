@@ -17,13 +17,14 @@ from typing import Any
 import pytest
 
 from tests.app import pooled_runs as runs
+from tests.app.train_line import read_arguments
 from tests.distributed.pool import Pool
 from tests.forks import Fork, done, has_ended, thinwire
 from tests.images import idx_in
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.jobs import inspect as inspection
-from thinwire.app.launch.local import launcher
+from thinwire.app.launch import launcher
+from thinwire.app.launch.job import Job
 from thinwire.app.train.report.details import describe_details
 
 TILE = "predicted(tile,by=token+previous)"
@@ -267,7 +268,7 @@ def test_a_network_on_images_trains_in_processes_and_tells_its_accuracy(tmp_path
     assert (shown["step"], shown["complete"], shown["stages"]) == (3, True, 2)
     Path(words[2], "train-labels-idx1-ubyte").unlink()
     with pytest.raises(ConfigError, match="train-images-idx3-ubyte, but no labels beside it"):
-        launcher.launch(read_arguments([*words, "--out", str(tmp_path / "other")]))
+        launcher.launch(Job("train", read_arguments([*words, "--out", str(tmp_path / "other")])))
     assert not (tmp_path / "other").exists()
 
 

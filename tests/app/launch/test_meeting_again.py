@@ -17,9 +17,11 @@ from tests.app.pooled_runs import TINY, text_in
 from tests.app.tasks.pretrained.finetuning import ALONE, prepare
 from tests.chaos import KEY, Cluster
 from tests.ports import reserve_port
-from thinwire.app.cli import main, start
+from thinwire.app.cli import main
 from thinwire.app.config.config import Config, ConfigError
-from thinwire.app.launch.agent import keys, meeting
+from thinwire.app.launch.agent import keys, offering
+from thinwire.app.launch.job import Job
+from thinwire.app.launch.machines import Machines
 from thinwire.app.runs import out_folder, run_folder
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.runs.run_info import RunInfo
@@ -39,9 +41,13 @@ def folder(tmp_path):
 
 
 def options_after(folder, **given):
-    values = {"address": given.pop("address")} if "address" in given else {}
-    values, own = start.restore_network_options(folder, values, given)
-    return values | own
+    machines = Machines(**given).restore(folder)
+    options = {name: getattr(machines, name) for name in ("address", "listen", "via", "send")}
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def save_options(folder, **options):
+    offering._save_connection_options(folder, Job("start", machines=Machines(**options)))
 
 
 @pytest.mark.parametrize(
@@ -63,16 +69,13 @@ def options_after(folder, **given):
 def test_an_option_replaces_the_stored_one_and_those_that_contradict_it(
     folder, stored, given, expected
 ):
-    request = meeting.StartRequest(
-        2, stored.get("address"), ["data"], listen=stored.get("listen"), via=stored.get("via")
-    )
-    meeting._save_connection_options(folder, request)
+    save_options(folder, **stored)
     assert options_after(folder, **given) == expected
 
 
 def test_a_run_that_sent_nothing_differs_from_one_of_an_earlier_release(folder):
     assert options_after(folder) == {}
-    meeting._save_connection_options(folder, meeting.StartRequest(2))
+    save_options(folder)
     assert options_after(folder) == {"send": ""}
 
 
@@ -88,7 +91,7 @@ def test_a_moved_run_has_its_secrets_which_only_the_configuration_holds(tmp_path
     monkeypatch.delenv("THINWIRE_KEY", raising=False)
     folder = run_folder.create_new_run_folder(Config(out=str(tmp_path / "run")))
     key = keys.load_or_create_key(folder).text
-    meeting._save_connection_options(folder, meeting.StartRequest(2, via="Relay", token=TOKEN))
+    save_options(folder, via="Relay", token=TOKEN)
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     (file,) = (path for path in files if key in path.read_text() or TOKEN in path.read_text())
     assert file.is_relative_to(tmp_path / "config")
@@ -118,7 +121,7 @@ def test_a_host_that_only_the_folder_names_has_to_be_typed_once(folder, option):
     with pytest.raises(ConfigError, match=f"add --{option} {address} once"):
         options_after(folder)
     typed = options_after(folder, **{option: address})
-    meeting._save_connection_options(folder, meeting.StartRequest(2, **typed))
+    save_options(folder, **typed)
     assert options_after(folder)[option] == address
 
 

@@ -20,10 +20,12 @@ from tests.app.launch.test_pauses import train
 from tests.ports import reserve_port
 from thinwire.app.cli import main
 from thinwire.app.config.address import MeetingPoint
-from thinwire.app.config.config import ConfigError, LinkConfig
-from thinwire.app.config.requests import EvalRequest, as_json
+from thinwire.app.config.config import ConfigError
+from thinwire.app.config.requests import EvalRequest, GenerateRequest, as_json
 from thinwire.app.launch.agent import kept_meeting, keys, meeting, versions
 from thinwire.app.launch.agent import port as opening
+from thinwire.app.launch.job import Job
+from thinwire.app.launch.machines import Machines
 from thinwire.app.launch.pairing import choosing, consent, exchange, pairs, reception, waking
 from thinwire.app.launch.pairing.choosing import Need
 from thinwire.app.launch.pairing.pairs import NO, UNASKED, YES
@@ -115,9 +117,9 @@ def test_the_key_of_a_run_opens_no_job_with_other_data_and_with_a_pair_no_chat(t
     stored = Key()
     RunInfo.create(tmp_path, meeting={})
     kept_meeting.keep_key(tmp_path, stored.text)
-    request = meeting.StartRequest(2, resume=tmp_path, stored_job=EvalRequest(data_name="other"))
+    request = Job("eval", folder=tmp_path, request=EvalRequest(data_name="other"))
     assert meeting._choose_key(request).text != stored.text
-    request = meeting.StartRequest(2, resume=tmp_path, stored_job=meeting.GenerateRequest(""))
+    request = Job("chat", folder=tmp_path, request=GenerateRequest(""))
     assert meeting._choose_key(request).text == stored.text
     pair()
     assert meeting._choose_key(request).text != stored.text
@@ -170,12 +172,10 @@ def test_without_a_terminal_only_confirmed_pairs_serve_and_the_others_are_named(
 
 def test_a_command_names_a_skipped_pair_once_and_before_it_loads_anything(capsys):
     store("guest", UNASKED, 1)
-    request = opening.StartRequest(2, listen=f"127.0.0.1:{reserve_port()}")
-    with opening.hold_port(request, LinkConfig()) as port:
+    request = Job("start", machines=Machines(2, listen=f"127.0.0.1:{reserve_port()}"))
+    with opening.hold_port(request) as (_, port):
         assert "add --with guest" in capsys.readouterr().err
-        assert (
-            opening.open_port(dataclasses.replace(request, port=port), LinkConfig()).invited == []
-        )
+        assert opening.open_port(dataclasses.replace(request, port=port)).invited == []
     assert not capsys.readouterr().err
 
 
@@ -322,14 +322,14 @@ def test_a_command_explains_an_absence_and_then_meets_at_the_new_address(monkeyp
     shown = capsys.readouterr().err
     assert shown.count("attic does not ask for work. It dials office;") == 1
     assert shown.endswith("type there: thinwire join moved --stay\n")
-    assert opening._meet_as_paired(opening.StartRequest(2), *pairs.list_pairs()).address == "moved"
+    assert opening._meet_as_paired(Machines(2), *pairs.list_pairs()).address == "moved"
 
 
 def test_a_command_at_another_address_than_the_last_says_so_at_once(capsys):
     pair(dataclasses.replace(ATTIC, address="moved"))
     for host, count in (("moved", 0), ("127.0.0.2", 1)):
         with sockets.listening("127.0.0.1", [0]) as listener:
-            request = opening.StartRequest(2, paired="attic")
+            request = Job("start", machines=Machines(2, paired="attic"))
             ours = opening.Opening(request, pairs.list_pairs(), listener, MeetingPoint(host))
             opening.print_awaited(ours, reception.Invitation(Key(), "", {"listen": "1"}, host))
         assert capsys.readouterr().err.count(f"type there: thinwire join {host} --stay") == count
@@ -340,7 +340,7 @@ def test_the_key_is_shown_only_if_the_pairs_are_too_few(nodes, is_shown, capsys)
     pair()
     invitation = reception.Invitation(Key(), "", {"listen": "1"})
     with sockets.listening("127.0.0.1", [0]) as listener:
-        request = opening.StartRequest(nodes)
+        request = Job("start", machines=Machines(nodes))
         ours = opening.Opening(request, pairs.list_pairs(), listener, MeetingPoint("127.0.0.1"))
         withheld = opening.print_awaited(ours, invitation)
     assert (invitation.key.text in capsys.readouterr().err) == is_shown
@@ -387,14 +387,14 @@ def hold_port(port):
 def test_a_second_command_names_the_first_until_that_is_killed(tmp_path, capsys):
     pair()
     port = reserve_port()
-    request = opening.StartRequest(2, listen=f"127.0.0.1:{port}")
+    request = Job("start", machines=Machines(2, listen=f"127.0.0.1:{port}"))
     with forks.Fork(partial(hold_port, port), tmp_path) as first:
         while "ready" not in first.out.read_text():
             assert first.poll() is None
             time.sleep(0.01)
         name = f"finetune runs/one (process {first.pid}; step 3/9, 1:00 left)"
         with pytest.raises(ConfigError) as taken:
-            opening.open_port(request, LinkConfig())
+            opening.open_port(request)
         advice = "wait until it ends, or stop it"
         assert (
             str(taken.value) == f"{name} is running here, and has attic and port {port}; {advice}"
@@ -404,7 +404,7 @@ def test_a_second_command_names_the_first_until_that_is_killed(tmp_path, capsys)
         assert main(["pairs", "--revoke", "attic"]) == 0
         assert f"{name} is running with it" in capsys.readouterr().out
     assert running.list_commands() == []
-    opening.open_port(request, LinkConfig()).listener.close()
+    opening.open_port(request).listener.close()
 
 
 async def ask_until_answered(address, key):
@@ -429,7 +429,7 @@ def test_a_later_command_is_found_through_the_relay_whose_token_the_pair_has_kep
 
     key = Key()
     assert sockets.run(pair_and_ask()).key == key.text
-    request = opening._meet_as_paired(opening.StartRequest(2), *pairs.list_staying())
+    request = opening._meet_as_paired(Machines(2), *pairs.list_staying())
     assert (request.token, request.listen) == (TOKEN, None)
 
 

@@ -31,6 +31,7 @@ from thinwire.app.config.given import Given
 from thinwire.app.config.requests import from_json
 from thinwire.app.launch.agent import port as opening
 from thinwire.app.launch.coordinator.phases import Running
+from thinwire.app.launch.machines import Machines
 from thinwire.app.planning.arrange.rearranging import make_home, make_request, read_given
 from thinwire.app.planning.resolve.choosing import build_sampler
 from thinwire.app.runs import metrics, migration
@@ -386,7 +387,7 @@ def test_a_returning_machine_whose_memory_is_in_use_is_tried_again_later(run, tr
 )
 def test_only_a_number_that_is_not_this_machine_s_may_die(address, is_borrowed, monkeypatch):
     monkeypatch.setattr(opening, "is_here", lambda addresses: addresses[0][0] == "127.0.0.1")
-    hint = opening.format_address_hint(opening.StartRequest(2, address))
+    hint = opening.format_address_hint(Machines(address=address))
     assert ("dial 203.0.113.7; if that address has changed" in hint) == is_borrowed
 
 

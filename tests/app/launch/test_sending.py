@@ -13,12 +13,12 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 import thinwire as tw
+from tests.app.train_line import read_arguments
 from tests.hubs import serving
 from tests.models import saved
 from tests.models.test_dequantizing import in_fp8, in_mxfp4
 from tests.models.test_hub import Hub
 from tests.parity import save
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch.protocol.conversation import RpcEndpoint
 from thinwire.app.launch.transfer import packing, receiving

@@ -10,14 +10,14 @@ import torch
 import torch.distributed as dist
 
 from tests.app.launch.hosts import hosts
-from thinwire.app.launch.rendezvous import Rendezvous
+from thinwire.app.launch.rendezvous import open_rendezvous
 
 
 def join() -> None:
     """Be a rank that meets the other, and say over which interface."""
     rank = int(os.environ["RANK"])
-    ranks = Rendezvous(rank, 2, verbose=True)
-    ranks.init_group(datetime.timedelta(seconds=60))
+    ranks = open_rendezvous()
+    ranks.init_group(datetime.timedelta(seconds=60), os.environ["MASTER_ADDR"])
     total = torch.tensor([rank + 1])
     dist.all_reduce(total)
     print(os.environ["GLOO_SOCKET_IFNAME"], int(total), flush=True)
@@ -25,7 +25,7 @@ def join() -> None:
 
 
 def fail() -> None:
-    Rendezvous(1, 2, verbose=True).publish_failure("run.toml is missing", 2)
+    open_rendezvous().publish_failure("run.toml is missing", 2)
     os._exit(2)
 
 

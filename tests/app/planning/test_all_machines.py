@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from tests.app.planning.test_arrangements import FAST, SLOW, WORK, network
-from thinwire.app.cli.start import choose_rearranging
 from thinwire.app.config import by_name
 from thinwire.app.config.choices import Arrangement
 from thinwire.app.config.config import Config
@@ -16,6 +15,7 @@ from thinwire.app.planning.arrange.candidates import Constraints
 from thinwire.app.planning.arrange.rearranging import (
     Rearranging,
     add_resume,
+    choose_change,
     make_request,
     read_given,
 )
@@ -74,4 +74,4 @@ def test_the_option_outlasts_the_first_arrangement_until_auto_is_given(tmp_path)
     assert request.again == Rearrangement(uses_all=True, stages=2)
     assert request.arrangement.pipeline is None
     assert add_resume(tmp_path, config, Given(arrange="auto")) == (Given({}, [], "auto"), home)
-    assert choose_rearranging({"machines": 2}, {}, {"arrange": "all"}) is Rearranging.MEASURED
+    assert choose_change(None, by_name.build({"machines": 2}), {}, 0, "all") is Rearranging.MEASURED

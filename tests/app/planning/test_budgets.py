@@ -7,9 +7,9 @@ import thinwire as tw
 from tests.app import one_process
 from tests.app.tasks.pretrained import test_seq2seq, test_token_classifier
 from tests.app.tasks.pretrained.test_prefixes import losses, options, write_chats
+from tests.app.train_line import parse_train_args
 from tests.forks import done
 from tests.models import saved
-from thinwire.app.cli.train import parse_train_args
 from thinwire.app.config.choices import Recipe
 from thinwire.app.config.requests import AS_TRAINED
 from thinwire.app.planning.arrange import fitting

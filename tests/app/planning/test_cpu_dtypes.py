@@ -12,8 +12,8 @@ from tests import forks
 from tests.app import one_process
 from tests.app.planning.recipes import choose
 from tests.app.tasks.pretrained.test_prefixes import losses, options, write_chats
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.choices import Recipe
 from thinwire.app.planning.arithmetic import choose_arithmetic
 from thinwire.app.planning.arrange.sites import Site

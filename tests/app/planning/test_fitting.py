@@ -8,8 +8,8 @@ import pytest
 import transformers
 
 from tests.app.cli.test_plan import TIMES
+from tests.app.train_line import read_arguments
 from tests.models import saved, todays
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config import by_name
 from thinwire.app.config.choices import Recipe
 from thinwire.app.config.config import ConfigError

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import tests.schemes.later  # noqa: F401  registers it
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config.config import Config
 from thinwire.app.planning.estimate import step_time
 from thinwire.app.planning.resolve import consistency

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.planning.resolve.choosing import choose_defaults

@@ -6,8 +6,8 @@ import shlex
 
 import pytest
 
+from tests.app.train_line import read_arguments
 from tests.blocks import ROOT
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve import combinations
 from thinwire.app.planning.resolve.resolve import Launcher, resolve

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from thinwire.app.cli.train import parse_train_args
+from tests.app.train_line import parse_train_args
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.runs import inference_settings

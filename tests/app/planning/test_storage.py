@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.quantities import parse_size
 from thinwire.app.planning.estimate import step_time, storage

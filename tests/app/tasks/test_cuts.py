@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from tests.app.pooled_runs import TINY, results, run, text_in
+from tests.app.train_line import read_arguments
 from tests.distributed.pool import Pool
 from tests.models import saved
 from tests.models.families import tokens
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.tasks import cuts

@@ -6,7 +6,7 @@ import dataclasses
 
 import pytest
 
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.plans import build_plan, read_edges, write_edges
 from thinwire.app.planning.resolve import consistency, spec_checks

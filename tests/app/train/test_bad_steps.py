@@ -11,11 +11,11 @@ from safetensors.torch import load_file, save_file
 
 from tests.app import one_process
 from tests.app import pooled_runs as runs
+from tests.app.train_line import read_arguments
 from tests.chaos import Cluster
 from tests.forks import done
 from tests.images import idx_in
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.data import large
 from thinwire.app.planning import precision
 from thinwire.app.planning.resolve.consistency import complete_config

@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 import torch
 
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config.config import Config
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.planning.resolve.choosing import choose_defaults

@@ -8,7 +8,7 @@ import torch
 import thinwire as tw
 from tests.app.one_process import ONLY_RANK, on_ranks
 from tests.app.pooled_runs import entry_digest, text_in
-from thinwire.app.cli.train import parse_train_args
+from tests.app.train_line import parse_train_args
 from thinwire.app.planning.resolve.choosing import choose_defaults
 from thinwire.app.planning.resolve.resolve import Launcher, resolve
 from thinwire.app.tasks.registry import task_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.train.replicas import build_exchange
 
 

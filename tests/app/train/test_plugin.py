@@ -12,11 +12,11 @@ import pytest
 from tests.app.config.test_plugins import SIGN, written
 from tests.app.launch.test_launch import run, summary_of
 from tests.app.pooled_runs import TEXT, TINY
+from tests.app.train_line import parse_train_args, read_arguments
 from tests.command_lines import parse_eval_args
 from tests.forks import as_ranks, command
 from thinwire.app.cli import main
 from thinwire.app.cli.recalibrate import parse_recalibrate_args
-from thinwire.app.cli.train import parse_train_args, read_arguments
 from thinwire.app.config import by_name, plugins, spelling
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.spelling import to_toml

@@ -4,8 +4,8 @@ import dataclasses
 
 import pytest
 
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError, ResolvedConfig
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.tasks.registry import task_of

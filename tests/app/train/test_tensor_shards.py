@@ -8,7 +8,7 @@ from torch import nn
 
 import thinwire as tw
 from tests.app.one_process import on_ranks
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.runs.checkpoint.weights import Entry
 from thinwire.app.tasks.base import ShardedLayer

@@ -165,7 +165,7 @@ class Command(NamedTuple):
 COMMANDS = {
     "finetune": Command(
         "fine-tune a model on a file of chats, on one machine or several",
-        "thinwire.app.cli.finetune:finetune",
+        "thinwire.app.cli.finetune:run",
         starts_ranks=True,
     ),
     "train": Command(
@@ -175,7 +175,7 @@ COMMANDS = {
     ),
     "start": Command(
         "do the same, or run a script, on machines that join this one",
-        "thinwire.app.cli.start:start",
+        "thinwire.app.cli.start:run",
         starts_ranks=True,
     ),
     "join": Command(

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from thinwire.app.cli import generate
 from thinwire.app.config.requests import GenerateRequest
+from thinwire.app.launch import launcher
 from thinwire.app.launch.local import stdin
 
 _DESCRIPTION = (
@@ -26,5 +27,6 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire chat`` with these arguments, and return its exit code."""
     parser = generate.build_parser("chat", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
     options = vars(parser.read(arguments))
-    with stdin.share_stdin_with_workers():
-        return generate.launch_generation(options, _DEFAULTS, ["chat", *arguments])
+    words = ["chat", *arguments]
+    with stdin.share_stdin_with_workers(), generate.open_job(options, _DEFAULTS, words) as job:
+        return launcher.launch(job)

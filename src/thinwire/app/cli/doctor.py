@@ -9,8 +9,9 @@ from thinwire.app.cli.settings_help import TRAIN_HELP, SettingsHelp
 from thinwire.app.config.choices import compose
 from thinwire.app.config.config import Config
 from thinwire.app.config.requests import DoctorRequest
+from thinwire.app.launch import launcher
 from thinwire.app.launch.agent.mistakes import share_config_errors
-from thinwire.app.launch.local import launcher
+from thinwire.app.launch.job import Job
 
 _EXAMPLES = """examples:
   thinwire doctor                                   two processes on this machine
@@ -28,7 +29,8 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire doctor`` with these arguments, and return its exit code."""
     words = ["doctor", *arguments]
     with share_config_errors(words):
-        return launcher.launch(parse_doctor_args(arguments), None, DoctorRequest(), words)
+        config = parse_doctor_args(arguments)
+        return launcher.launch(Job("doctor", config, request=DoctorRequest(), words=words))
 
 
 def parse_doctor_args(arguments: Sequence[str]) -> Config:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.cli import eval_data, eval_runs, several_machines, start
+from thinwire.app.cli import eval_data, eval_runs, several_machines
 from thinwire.app.cli.arguments import settings_by_name
 from thinwire.app.cli.finetune_line import join_data_paths
 from thinwire.app.cli.run_options import (
@@ -34,7 +34,8 @@ from thinwire.app.config.requests import (
 )
 from thinwire.app.data import files as data_files
 from thinwire.app.export import gguf
-from thinwire.app.launch.local import launcher, processes
+from thinwire.app.launch import launcher
+from thinwire.app.launch.local import processes
 from thinwire.app.launch.local.scratch import scratch_folder
 from thinwire.app.runs import inference_settings, kept_data, migration, run_exports, stored_settings
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED
@@ -79,26 +80,20 @@ def run(arguments: Sequence[str]) -> int:
         operands = [options["run"], *options.get("files", ())]
         sources, options["files"] = eval_runs.split_runs_and_data(operands)
         runs = [stack.enter_context(open_as_run(x, options, scores=True)) for x in sources]
-        network = several_machines.select_options(options)
-        nodes = max(several_machines.count_nodes(folder, network) for folder in runs)
+        nodes = max(several_machines.count_nodes(folder, options) for folder in runs)
         eval_runs.check_alike(runs, is_joined=nodes > 1)
         if nodes > 1:
             runs = eval_runs.put_joined_first(runs)
         _check_options(options)
-        port = stack.enter_context(
-            several_machines.open_stored_job("eval", runs[0], options, nodes)
-        )
+        job = stack.enter_context(several_machines.open_stored_job(words, runs[0], options, nodes))
         with waiting(console(to_stderr=True), "reading the data …"):
             values, folder, request = _build_requests(runs, options, nodes)
-        if nodes == 1:
-            config = inference_settings.load_to_evaluate(folder, values)
-            return launcher.launch(config, folder, request, words)
-        # This machine does that before the others join, since it decides which files they get.
-        request = dataclasses.replace(request, finds_own_data=False)
-        load_config = functools.partial(_load_joined_config, folder, request)
-        return start.coordinate_stored_job(
-            folder, request, nodes, values, network, load_config, "eval", port
-        )
+        load_config = functools.partial(inference_settings.load_to_evaluate, folder)
+        if nodes > 1:
+            # This machine does that before the others join, since it decides which files they get.
+            request = dataclasses.replace(request, finds_own_data=False)
+            load_config = functools.partial(_load_joined_config, folder, request)
+        return launcher.launch(several_machines.complete_job(job, request, values, load_config))
 
 
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:

@@ -7,22 +7,20 @@ import contextlib
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
 
-from thinwire.app.cli import several_machines, start
+from thinwire.app.cli import several_machines
 from thinwire.app.cli.run_options import build_run_parser, extract_settings
 from thinwire.app.cli.stand_in import open_as_run
 from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.app.config.requests import OFF, GenerateRequest
-from thinwire.app.launch.local import launcher
+from thinwire.app.launch import launcher
+from thinwire.app.launch.job import Job
 from thinwire.app.runs import inference_settings
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.parser import Parser
-
-if TYPE_CHECKING:
-    from thinwire.app.launch.agent.port import LastMeeting
 
 _EXAMPLES = """examples:
   thinwire generate runs/one "What is 2 plus 2?"
@@ -42,7 +40,9 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire generate`` with these arguments, and return its exit code."""
     words = ["generate", *arguments]
     with several_machines.share_errors_unless_joined(words):
-        return launch_generation(_parse_options(arguments), _DEFAULTS, words)
+        options = _parse_options(arguments)
+        with open_job(options, _DEFAULTS, words) as job:
+            return launcher.launch(job)
 
 
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
@@ -89,8 +89,8 @@ def build_parser(
 
 def _build_request(
     options: dict[str, Any], defaults: GenerateRequest
-) -> tuple[dict[str, Any], Path, GenerateRequest]:
-    """Return the settings among the options, the run's folder, and the request."""
+) -> tuple[dict[str, Any], GenerateRequest]:
+    """Return the settings among the options, and the request."""
     fields = {name: options.pop(name) for name in vars(defaults) if name in options}
     if fields.get("codec") == OFF:
         fields["codec"] = "raw"
@@ -100,7 +100,7 @@ def _build_request(
         fields["chat"] = True
     request = dataclasses.replace(defaults, **fields)
     _validate_request(request)
-    return extract_settings(options), Path(options["run"]), request
+    return extract_settings(options), request
 
 
 def _load_config(folder: Path, values: dict[str, Any], request: GenerateRequest) -> Config:
@@ -115,54 +115,25 @@ def _load_config(folder: Path, values: dict[str, Any], request: GenerateRequest)
     return config
 
 
-class GenerationJob(NamedTuple):
-    """The work of a command. ``launch`` does it on all machines, and returns the exit code."""
-
-    config: Config
-    folder: Path
-    request: GenerateRequest
-    launch: Callable[[LastMeeting | None], int]
-
-
-def launch_generation(
-    options: dict[str, Any],
-    defaults: GenerateRequest,
-    words: Sequence[str],
-    run_job: Callable[[GenerationJob], int] = lambda job: job.launch(None),
-) -> int:
-    """Generate on this machine, or with those that join it; returns the exit code."""
-    with (
-        open_as_run(options["run"], options) as folder,
-        _open_job(options | {"run": folder}, defaults, words) as job,
-    ):
-        return run_job(job)
-
-
 @contextlib.contextmanager
-def _open_job(
+def open_job(
     options: dict[str, Any], defaults: GenerateRequest, words: Sequence[str]
-) -> Iterator[GenerationJob]:
-    network = several_machines.select_options(options)
-    values, folder, request = _build_request(dict(options), defaults)
-    load_config = functools.partial(_load_config, folder, request=request)
-    if request.converses:
-        values.setdefault("link.rate", "none")  # Nobody wants to talk over an emulated link.
-    nodes = several_machines.count_nodes(folder, network, request.converses and "address" in values)
-    if nodes == 1 and request.converses:  # Further processes are of use only for further GPUs.
-        stored = StoredRun(folder).read_config()
-        ranks = min(stored.ranks, len(stored.get_ranks(0)))
-        values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
-    load_config(values)  # Its errors need no torch.
-
-    def launch(last: LastMeeting | None) -> int:
-        if nodes == 1:
-            return launcher.launch(load_config(values), folder, request, words)
-        return start.coordinate_stored_job(
-            folder, request, nodes, values, network, load_config, words[0], port, last
-        )
-
-    with several_machines.open_stored_job(words[0], folder, options, nodes) as port:
-        yield GenerationJob(load_config(values), folder, request, launch)
+) -> Iterator[Job]:
+    """Yield the job that generates on this machine, or with those that join it."""
+    with open_as_run(options["run"], options) as folder:
+        values, request = _build_request(dict(options), defaults)
+        load_config = functools.partial(_load_config, folder, request=request)
+        if request.converses:
+            values.setdefault("link.rate", "none")  # Nobody wants to talk over an emulated link.
+        has_address = request.converses and "address" in values
+        nodes = several_machines.count_nodes(folder, options, has_address)
+        if nodes == 1 and request.converses:  # Further processes are of use only for further GPUs.
+            stored = StoredRun(folder).read_config()
+            ranks = min(stored.ranks, len(stored.get_ranks(0)))
+            values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
+        load_config(values)  # Its errors need no torch.
+        with several_machines.open_stored_job(words, folder, options, nodes) as job:
+            yield several_machines.complete_job(job, request, values, load_config)
 
 
 def _validate_request(request: GenerateRequest) -> None:

@@ -103,7 +103,7 @@ def _prepare_for_any_job() -> None:
     torch.set_num_threads(1)  # or this process could not fork
     reference_hashes.first_difference()
     installation.identify_own()
-    Key.public()  # The first key imports the library of certificates.
+    Key()  # The first key imports the library of certificates.
 
 
 def _build_parser() -> Parser:

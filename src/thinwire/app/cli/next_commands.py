@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.runs import inference_settings
@@ -16,18 +15,15 @@ from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.words import Detail
 
 
-def print_next_commands(code: int, folder: Path, values: Mapping[str, Any]) -> int:
-    """Print the commands that use the trained model if the run has succeeded; return ``code``."""
-    if code:
-        return code
+def print_next_commands(folder: Path, to_stderr: bool) -> None:
+    """Print the commands that use the model of a run that has succeeded."""
     # The result may be on another machine, and the run has then said so.
     with contextlib.suppress(OSError, ValueError, KeyError):
         tracks_best = StoredRun(folder).read_config().train.save_best
         other_step = suggest_other_step(folder) if tracks_best else ()
         for suggestion in itertools.chain(other_step, suggest_uses(folder, _estimate_sizes)):
             line = str(suggestion)
-            say(console(bool(values.get("json"))), Detail(line) if suggestion.is_detail else line)
-    return code
+            say(console(to_stderr), Detail(line) if suggestion.is_detail else line)
 
 
 def _estimate_sizes(folder: Path, dtypes: Sequence[str]) -> list[int]:

@@ -8,16 +8,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire.app.cli import start
 from thinwire.app.cli.arguments import remove_options
 from thinwire.app.cli.finetune_line import make_recipe
+from thinwire.app.cli.machine_options import add_arrange_option
 from thinwire.app.config.choices import Arrangement, Recipe
 from thinwire.app.config.config import CAUSAL, KINDS, QUANTIZED, ConfigError, LinkConfig
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import ArrangeRequest, Reason
 from thinwire.app.data.record_notes import describe_system
 from thinwire.app.launch.local.scratch import scratch_folder
+from thinwire.app.launch.machines import parse_nodes
 from thinwire.app.planning.arrange.cards import GPUSpec, parse_cards
+from thinwire.app.planning.arrange.rearranging import find_layout_setting
 from thinwire.utils.console.errors import DoesNotFitError, blame
 from thinwire.utils.console.screen import console, say, say_detail, set_verbose, waiting
 from thinwire.utils.console.words import Detail, counted, listed, printable, shell_line
@@ -122,14 +124,14 @@ def _print_plan(plan: Document, given: Given, recipe: Recipe, surveyor: Copies) 
 
 def _require_arranging(given: Given, options: Mapping[str, str]) -> Given:
     """Return what is given, with ``--arrange``. Raises ConfigError if that leaves nothing open."""
-    if layout := start.find_layout_setting(given.drop(["parallel.pipeline"])):
+    if layout := find_layout_setting(given.drop(["parallel.pipeline"])):
         raise ConfigError(
             f"a plan chooses the layout itself; leave --{layout} out. --arrange all uses every "
             "machine"
         )
     if options.get("arrange") == "none":
         raise ConfigError("a plan chooses the layout itself; leave --arrange none out")
-    return start.add_arrange_option(given, options.get("arrange", "auto"))
+    return add_arrange_option(given, options.get("arrange", "auto"))
 
 
 def _parse_uploads(text: str | None) -> list[float]:
@@ -143,7 +145,7 @@ def _count_machines(
 ) -> int:
     """Return the number of machines. A single card or rate stands for those of all machines."""
     if given is not None:
-        nodes = start.parse_nodes(str(given))
+        nodes = parse_nodes(str(given))
     elif len(cards) > 1:
         nodes = len(cards)
     else:  # Who names a link asks about a second machine.

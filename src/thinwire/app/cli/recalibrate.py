@@ -8,8 +8,9 @@ from pathlib import Path
 from thinwire.app.cli.run_options import SAMPLES, build_run_parser, load_run_config, parse_count
 from thinwire.app.config.config import Config
 from thinwire.app.config.requests import OFF, EvalRequest
+from thinwire.app.launch import launcher
 from thinwire.app.launch.agent.mistakes import share_config_errors
-from thinwire.app.launch.local import launcher
+from thinwire.app.launch.job import Job
 
 _EXAMPLES = """examples:
   thinwire recalibrate runs/one                   for use without a codec
@@ -22,7 +23,7 @@ def run(arguments: Sequence[str]) -> int:
     words = ["recalibrate", *arguments]
     with share_config_errors(words):
         config, folder, request = parse_recalibrate_args(arguments)
-        return launcher.launch(config, folder, request, words)
+        return launcher.launch(Job("recalibrate", config, folder, request, words=words))
 
 
 def parse_recalibrate_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:

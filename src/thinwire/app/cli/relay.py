@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import os
 import secrets
 import shlex
 import sys
@@ -13,30 +12,24 @@ from collections.abc import Sequence
 
 from thinwire.app.config.address import PORT, is_here, parse, parse_listen
 from thinwire.network.tls import relay, server, sockets
-from thinwire.network.tls.key import is_weak
+from thinwire.network.tls.key import TOKEN_VARIABLE, is_weak, read_env_token
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser, within
 from thinwire.utils.console.words import counted
 
-TOKEN = "THINWIRE_RELAY_TOKEN"
 _MIN_TOKEN_CHARS = 8
 _SAFE_TOKEN_CHARS = 16
 _WEAK_TOKEN = (
-    f"{TOKEN} is easy to guess; use {_SAFE_TOKEN_CHARS} random characters, or leave it out"
+    f"{TOKEN_VARIABLE} is easy to guess; use {_SAFE_TOKEN_CHARS} random characters, or leave it out"
 )
 _SPARE_FILES = 32
 _EPILOG = f"""examples:
   thinwire relay --address relay.example.org        on a host whose port {PORT} is open
-  {TOKEN}=… thinwire finetune MODEL DATA --nodes 2 --via relay.example.org
-  {TOKEN}=… thinwire start run.toml --via relay.example.org
+  {TOKEN_VARIABLE}=… thinwire finetune MODEL DATA --nodes 2 --via relay.example.org
+  {TOKEN_VARIABLE}=… thinwire start run.toml --via relay.example.org
 
-The token is taken from {TOKEN}; without one, a new one is shown.
+The token is taken from {TOKEN_VARIABLE}; without one, a new one is shown.
 """
-
-
-def read_env_token() -> str:
-    """Return the token in the environment, or "" if there is none."""
-    return os.environ.get(TOKEN, "").strip().strip("'\"")
 
 
 def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
@@ -90,7 +83,7 @@ def run(arguments: Sequence[str]) -> int:
         is_wildcard = address.host in ("0.0.0.0", "::")
         via = f"THIS-HOST:{address.port}" if is_wildcard else shlex.quote(address.typed)
         command = f"thinwire finetune MODEL DATA --nodes 2 --via {via}"
-        log(f"start a run with: {TOKEN}={shown} {command}")
+        log(f"start a run with: {TOKEN_VARIABLE}={shown} {command}")
         log("thinwire start takes the same token and --via")
         if len(token) < _SAFE_TOKEN_CHARS or is_weak(token):
             log(f"note: {_WEAK_TOKEN}")

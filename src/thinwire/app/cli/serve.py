@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import ipaddress
 import json
 import os
 import secrets
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from thinwire.app.cli import generate
 from thinwire.app.config import plugins
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.requests import GenerateRequest
-from thinwire.app.launch.agent.port import LastMeeting
+from thinwire.app.launch import launcher
+from thinwire.app.launch.job import Job
 from thinwire.app.launch.pause import Backoff
 from thinwire.network import interfaces
 from thinwire.network.tls import sockets
@@ -83,8 +83,8 @@ def run(arguments: Sequence[str]) -> int:
         raise ConfigError("the API key must be ASCII, since it is sent in a header")
     with _open_listener(host, options.pop("port", None), api_key) as listener:
         endpoint = _Endpoint(listener, api_key, options.pop("json", False))
-        serve = functools.partial(_serve, endpoint)
-        return generate.launch_generation(options, _DEFAULTS, ["serve", *arguments], serve)
+        with generate.open_job(options, _DEFAULTS, ["serve", *arguments]) as job:
+            return _serve(endpoint, job)
 
 
 def _open_listener(host: str, port: int | None, api_key: str) -> socket.socket:
@@ -107,15 +107,14 @@ def _open_listener(host: str, port: int | None, api_key: str) -> socket.socket:
 
 
 @lasting()
-def _serve(endpoint: _Endpoint, job: generate.GenerationJob) -> int:
+def _serve(endpoint: _Endpoint, job: Job) -> int:
     """Answer requests while the ranks run, and start these again whenever they have failed."""
-    last = LastMeeting()
-    engine = _start_server(endpoint, job, last.find_lost_machine)
+    engine = _start_server(endpoint, job)
     retries = Backoff(_FIRST_RETRY_S, _LAST_RETRY_S)
     while True:
         loads = engine.loads
         try:
-            code = job.launch(last)
+            code = launcher.launch(job)
         except ConfigError as error:
             if not loads:
                 raise
@@ -131,9 +130,7 @@ def _serve(endpoint: _Endpoint, job: generate.GenerationJob) -> int:
         time.sleep(retries.due_at)
 
 
-def _start_server(
-    endpoint: _Endpoint, job: generate.GenerationJob, find_lost_machine: Callable[[], str]
-) -> Engine:
+def _start_server(endpoint: _Endpoint, job: Job) -> Engine:
     from thinwire.app.generate.conversation import choose_system_prompt
     from thinwire.app.generate.generate import choose_sampling, prepare_generation
     from thinwire.app.generate.serving.engine import Engine
@@ -150,14 +147,16 @@ def _start_server(
             document = {"url": endpoint.url, "models": names, "context": engine.context}
             print(json.dumps(document), flush=True)
 
-    config, folder, request, _ = job
-    plugins.load_all(config.plugin, quiet=True)
-    generation = prepare_generation(config, folder, request)
+    request = job.request
+    assert isinstance(request, GenerateRequest)
+    assert job.folder is not None
+    plugins.load_all(job.config.plugin, quiet=True)
+    generation = prepare_generation(job.config, job.folder, request)
     asker = get_asker(generation)
     asker.system = choose_system_prompt(request, generation)
     sampling = choose_sampling(generation, request)
-    served = ServedModel(folder.resolve().name, asker, sampling, request.tokens)
-    engine = Engine(find_lost_machine, announce)
+    served = ServedModel(job.folder.resolve().name, asker, sampling, request.tokens)
+    engine = Engine(job.last.find_lost_machine, announce)
     server = Server(served, engine, endpoint.api_key)
     server.start(endpoint.listener)
     return engine

@@ -1,17 +1,21 @@
-"""How ``eval``, ``generate`` and ``chat`` let other machines join: their options and opening."""
+"""How ``eval``, ``generate`` and ``chat`` let other machines join: their options and their job."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.cli import stand_in, start
+from thinwire.app.cli import stand_in
+from thinwire.app.cli.machine_options import OPTIONS, read_machines
 from thinwire.app.cli.run_options import extract_settings, get_setting_help
-from thinwire.app.config.config import ConfigError
+from thinwire.app.config.config import JOINED, Config, ConfigError
+from thinwire.app.config.requests import EvalRequest, StoredRunRequest
 from thinwire.app.launch.agent.mistakes import share_config_errors
-from thinwire.app.launch.agent.port import HeldPort
+from thinwire.app.launch.job import Job
+from thinwire.app.launch.machines import parse_nodes
 from thinwire.app.launch.opening import open_command
 from thinwire.app.runs import inference_settings, stored_settings
 from thinwire.app.runs.stored_run import StoredRun
@@ -20,9 +24,9 @@ from thinwire.utils.console.parser import Parser
 _OPTIONS = {
     "nodes": "the number of machines, this one included; the others type thinwire join, and "
     "meet this one as in training",
-    "via": start.OPTIONS["via"],
-    "listen": start.OPTIONS["listen"],
-    "with": start.OPTIONS["with"],
+    "via": OPTIONS["via"],
+    "listen": OPTIONS["listen"],
+    "with": OPTIONS["with"],
 }
 
 
@@ -35,23 +39,48 @@ def add_options(parser: Parser) -> None:
     )
 
 
-def select_options(options: Mapping[str, Any]) -> dict[str, str]:
-    """Return those options of ``add_options`` that are no settings."""
-    return {name: options[name] for name in _OPTIONS if name in options}
-
-
 @contextlib.contextmanager
 def open_stored_job(
-    command: str, folder: Path, options: Mapping[str, Any], nodes: int
-) -> Iterator[HeldPort | None]:
-    """Do ``open_command`` for a run or a stand-in, with all ``options`` of a command."""
+    words: Sequence[str], folder: Path, options: Mapping[str, Any], nodes: int
+) -> Iterator[Job]:
+    """Do ``open_command`` for a run or a stand-in; ``complete_job`` takes the result.
+
+    ``words`` are the arguments of the command line, and ``options`` all that was parsed of them.
+    """
     values = extract_settings(dict(options))
-    request = start.request_meeting(command, values, select_options(options), nodes, folder)
+    machines = read_machines(options, values)
+    if nodes > 1:
+        machines = machines.restore(folder).invite(nodes, folder)
     ports = {name: x for name, x in values.items() if name in ("link.ports", "plugin")}
     config = inference_settings.load_to_evaluate(folder, ports)
-    with open_command(config, request, to_stderr=True) as port:
+    job = Job(words[0], config, folder, EvalRequest(), machines, words)
+    with open_command(job, to_stderr=True) as opened:
         stand_in.fit_to_memory(folder, options)
-        yield port
+        yield opened
+
+
+def complete_job(
+    job: Job,
+    request: StoredRunRequest,
+    values: dict[str, Any],
+    load_config: Callable[[dict[str, Any]], Config],
+) -> Job:
+    """Return an opened job with its request, its settings, and the files that it sends.
+
+    ``load_config`` returns the settings for some ``values`` that replace the stored ones.
+    """
+    machines = job.machines
+    if not machines.is_joined:
+        return dataclasses.replace(job, config=load_config(values), request=request)
+    config = load_config(values | {"machines": machines.nodes, "address": JOINED})
+    model = config.model.path or ""
+    # The model is sent if it was in training, or if the run has never had other machines.
+    is_folder = model and Path(model).is_dir()
+    sends_model = is_folder if machines.send is None else "model" in machines.sent
+    # The others have deleted the data that they received in training.
+    send = "data,model" if sends_model or stored_settings.is_kept(model) else "data"
+    machines = dataclasses.replace(machines, send=send)
+    return dataclasses.replace(job, config=config, request=request, machines=machines)
 
 
 def share_errors_unless_joined(words: Sequence[str]) -> contextlib.AbstractContextManager[None]:
@@ -63,16 +92,17 @@ def share_errors_unless_joined(words: Sequence[str]) -> contextlib.AbstractConte
     return contextlib.nullcontext() if is_joined else share_config_errors(words)
 
 
-def count_nodes(folder: Path, options: Mapping[str, str], has_address: bool = False) -> int:
+def count_nodes(folder: Path, options: Mapping[str, Any], has_address: bool = False) -> int:
     """Return the number of machines for the run in ``folder``. Raises ConfigError.
 
     ``has_address`` says that ``--address`` has been given for other machines to join at.
     """
     stored = StoredRun(folder).read_config()
-    is_for_several = has_address or bool(options.keys() - {"nodes"})
+    names = options.keys() & {"via", "listen", "with"}
+    is_for_several = has_address or bool(names)
     default = max(2, stored_settings.count_machines(stored)) if is_for_several else 1
-    nodes = start.parse_nodes(options.get("nodes", str(default)))
+    nodes = parse_nodes(options.get("nodes", str(default)))
     if nodes == 1 and is_for_several:
-        option = min(options.keys() - {"nodes"}, default="address")
+        option = min(names, default="address")
         raise ConfigError(f"--{option} is for several machines; raise --nodes")
     return nodes

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.cli import start
 from thinwire.app.cli.arguments import merge_settings
 from thinwire.app.cli.run_options import DTYPE, extract_settings
 from thinwire.app.config import by_name, spelling
@@ -22,6 +21,7 @@ from thinwire.app.config.config import KINDS, PRETRAINED, ConfigError
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.local.scratch import scratch_folder
+from thinwire.app.launch.machines import parse_nodes
 from thinwire.app.runs import adapter_config, chat_setup, migration, run_exports, stored_settings
 from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.run_info import STAND_IN, RunInfo
@@ -140,7 +140,7 @@ def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict
     """
     config = by_name.build(values)
     is_joined = bool(options.keys() & {"via", "listen", "address", "with"})
-    nodes = start.parse_nodes(options.get("nodes", "2" if is_joined else "1"))
+    nodes = parse_nodes(options.get("nodes", "2" if is_joined else "1"))
     nproc = Arrangement.from_settings(extract_settings(dict(options))).nproc or 1
 
     def choose() -> dict[str, Any]:

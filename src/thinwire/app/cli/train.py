@@ -4,21 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from thinwire.app.cli.arguments import load_settings, parse_settings
-from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.config.choices import compose
 from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.given import Given
 from thinwire.app.data import files
+from thinwire.app.launch import launcher
 from thinwire.app.launch.agent.mistakes import share_config_errors
-from thinwire.app.launch.finishing import finish_export
-from thinwire.app.launch.local import launcher
-from thinwire.app.planning.resolve import resuming
+from thinwire.app.launch.machines import Machines
+from thinwire.app.launch.prepare import RunRequest, prepare
 from thinwire.app.runs import stored_settings
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import blame
-from thinwire.utils.console.screen import notify
 from thinwire.utils.errors import DataError
 
 _EXAMPLES = """examples:
@@ -39,39 +37,16 @@ _RESUME = (
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire train`` with these arguments, and return its exit code."""
-    words = ["train", *arguments]
-    with share_config_errors(words):
-        path, values, resume = _parse_line(arguments)
-        resumed = prepare_resume(resume, values)
-        if resumed is not None and resume is None:
-            values = {}  # torchrun has restarted the ranks, whose settings the run has stored.
-        config = _load_config(path, values, resumed)
-        outcome.expect(config.json)  # A file of settings may ask for it too.
-        is_alone = config.address is None and not launcher.is_torchrun()
-        # Missing data is reported before the slow import of torch, unless another machine has it.
-        if resumed is None and is_alone and config.data.path is not None:
-            with blame("--data.path", DataError):
-                files.check(config.data.path)
-        is_first = launcher.is_first_rank()
-        if resumed and is_first and finish_export(config, resumed, "train", is_alone):
-            return 0
-        return launcher.launch(config, resumed, None, words)
+    with share_config_errors(["train", *arguments]):
+        request = parse_request(arguments)
+        if request.resume is None:
+            _check_data(request)
+        with prepare(request) as job:
+            return launcher.launch(job)
 
 
-def read_arguments(arguments: Sequence[str]) -> Config:
-    """Parse the arguments of ``thinwire train`` into a configuration; raises ConfigError."""
-    return parse_train_args(arguments)[0]
-
-
-def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
-    """Parse the arguments of ``thinwire train``: the configuration, and the run to resume."""
-    path, values, resume = _parse_line(arguments)
-    folder = None if resume is None else Path(resume)
-    return _load_config(path, values, folder), folder
-
-
-def _parse_line(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], str | None]:
-    """Return the file of settings, the settings on the line, and the value of ``--resume``."""
+def parse_request(arguments: Sequence[str]) -> RunRequest:
+    """Return what the arguments of ``thinwire train`` ask for. Raises ConfigError."""
     summary = (
         "Train a model in pipeline stages whose links are compressed. For a pretrained model, "
         "thinwire finetune has more suitable defaults."
@@ -79,26 +54,34 @@ def _parse_line(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], s
     path, values, options = parse_settings(
         arguments, "train", summary, _EXAMPLES, {"resume": _RESUME}
     )
-    resume = options.get("resume")
-    if resume is not None and path is not None:
+    resume = Path(options["resume"]) if "resume" in options else None
+    if resume is None:
+        given = load_settings(path, values)
+        _check_settings(compose(given))
+    elif path is None:
+        given = Given().add(values)
+    else:
         raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
-    return path, values, resume
+    return RunRequest("train", given, Machines(), resume, words=["train", *arguments])
 
 
-def _load_config(path: str | None, values: dict[str, Any], folder: Path | None) -> Config:
-    """Return the settings of a new run, or of the one in ``folder``."""
-    if folder is None:
-        config = compose(load_settings(path, values))
-        if config.plan.auto and config.plan.edges:
-            raise ConfigError(
-                "auto chooses the schemes of every edge; leave --plan.edges out, or auto"
-            )
-        source = config.model.path
-        if source is not None and stored_settings.is_kept(source):
-            raise ConfigError(
-                f"--model.path {source} holds only a run's model files, without weights; "
-                f"write them with thinwire export {Path(source).parent}, and name that folder"
-            )
-        return config
-    log = notify if launcher.is_first_rank() else None
-    return resuming.load_to_resume(folder, values, launcher.count_ranks(), log)
+def _check_settings(config: Config) -> None:
+    if config.plan.auto and config.plan.edges:
+        raise ConfigError("auto chooses the schemes of every edge; leave --plan.edges out, or auto")
+    source = config.model.path
+    if source is not None and stored_settings.is_kept(source):
+        raise ConfigError(
+            f"--model.path {source} holds only a run's model files, without weights; "
+            f"write them with thinwire export {Path(source).parent}, and name that folder"
+        )
+
+
+def _check_data(request: RunRequest) -> None:
+    """Report missing data before the slow import of torch, unless another machine may have it."""
+    given = request.given
+    outcome.expect(bool(given.get("json")))  # A file of settings may ask for it too.
+    if given.get("data.path") is not None and not (
+        given.get("address") or request.machines.peers.world_size
+    ):
+        with blame("--data.path", DataError):
+            files.check(given["data.path"])

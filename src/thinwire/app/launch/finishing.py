@@ -3,7 +3,7 @@
 The export is the last thing that a run does, and can still fail: the disk may be full, or the user
 may press Ctrl-C. No training is lost then, since the result is in the run's checkpoint.
 
-* ``export_patiently`` exports at the end of a run, and waits for disk space.
+* ``report_and_export`` ends a run with a coordinator. ``export_patiently`` waits for disk space.
 * ``hint_resume_on_abort`` adds the command that resumes the run to the message of a failure.
 * ``finish_export`` makes up for the export when that command is typed, if possible without
   starting any rank.
@@ -19,6 +19,7 @@ from pathlib import Path
 
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch.bug_report import BugReport
+from thinwire.app.launch.job import Job
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.messages import Phase, format_aborted, print_exit_reason, resume_hint
 from thinwire.app.runs import kept_samples
@@ -31,27 +32,21 @@ from thinwire.utils.signals import handle_signals, run_cleanups
 _RETRY_S = 20.0  # between attempts to export to a full disk
 
 
-def finish_export(
-    config: Config, folder: Path, command: str, is_alone: bool = True, fetches: bool = False
-) -> bool:
-    """Export a complete run if its export is pending, and return whether the run is finished.
+def finish_export(job: Job, folder: Path) -> bool:
+    """Export the complete run in ``folder`` if that is pending, and return whether it is finished.
 
     If this command can't export by itself, as when other machines hold shards of the result, the
     run is reopened instead. Its ranks then resume after the last step, and end normally.
 
-    Args:
-        config: The settings of the resumed run.
-        folder: The run's folder.
-        command: The name of the command that was typed.
-        is_alone: Whether this command may end by itself, since no other machine runs it too.
-        fetches: Whether the result is copied to this machine at the end of the run.
-
-    Returns:
-        True if nothing is left to do, and False if the caller has to start the ranks.
-
     Raises:
         ConfigError: The export exists already, or can't be written.
     """
+    config = job.config
+    is_joined = job.machines.is_joined
+    # A command may end by itself unless others have been started with the same line.
+    is_alone = is_joined or not (config.address or job.machines.peers.world_size)
+    # A replica of elastic training may have been absent at the end, and must not train on then.
+    fetches = is_joined and config.checkpoint.copy and not config.parallel.elastic
     run = StoredRun(folder)
     needs_result = config.export_to or fetches
     if not run.is_complete or not needs_result:
@@ -85,11 +80,26 @@ def finish_export(
 
     kept_samples.delete_training_data(folder)
     export.check_destinations(config, folder)
-    with hint_resume_on_abort(folder, command):
+    with hint_resume_on_abort(folder, job.command):
         export.export_local_copy(config, folder)
     if config.json:
         outcome.print_result(run.read_summary())
     return True
+
+
+def report_and_export(config: Config, folder: Path, command: str, exported_step: int) -> None:
+    """Show the summary of a complete run, and export it from the copy on this machine."""
+    from thinwire.app.train.report import overview
+
+    with hint_resume_on_abort(folder, command):
+        summary = StoredRun(folder).read_summary()
+        screen = console(config.json)
+        overview.write_report(folder, screen)
+        overview.print_results(screen, summary, folder)
+        if config.export_to is not None and config.checkpoint.copy:
+            export_patiently(config, folder, exported_step)
+    if config.json:
+        outcome.print_result(summary)
 
 
 def export_patiently(config: Config, folder: Path, exported_step: int = 0) -> None:

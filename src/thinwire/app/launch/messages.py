@@ -21,6 +21,12 @@ from thinwire.utils.console.words import shell_line
 
 #: Returns the command that resumes the run in a folder.
 Command = Callable[[Path], str]
+#: These signals have the same numbers on all systems, but Windows has no name for SIGHUP.
+_STOP_CAUSES = {
+    1: "its terminal was closed (SIGHUP)",
+    2: "Ctrl-C was pressed there",
+    15: "it has received SIGTERM",
+}
 
 
 class Phase(NamedTuple):
@@ -61,6 +67,17 @@ def print_exit_reason(line: str) -> None:
 def stop_reason(signum: int) -> str:
     """Return the words for a command that the signal ``signum`` has stopped."""
     return "stopped" if signum == signal.SIGINT else f"stopped by {signal.Signals(signum).name}"
+
+
+def explain_stop(signum: int) -> str:
+    """Return the clause that tells other machines why one stops the run."""
+    return f"since {_STOP_CAUSES.get(signum, 'it has received a signal')}"
+
+
+def name_machine(host: str, ranks: range, remark: str = "") -> str:
+    """Return the name of a machine with its ranks."""
+    numbers = f"ranks {ranks[0]}–{ranks[-1]}" if len(ranks) > 1 else f"rank {ranks[0]}"
+    return f"{host} ({numbers}{remark})"
 
 
 def format_stopped(signum: int, stopped: Stopped, command: str) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 from thinwire.app.config import by_name
 from thinwire.app.config.config import PLAIN_KERNELS, Config
 from thinwire.app.config.requests import GenerateRequest, StoredRunRequest, from_json
+from thinwire.network.interfaces import LOOPBACK
 
 
 @dataclasses.dataclass(frozen=True)
@@ -126,7 +127,7 @@ class Contact:
     Attributes:
         address: The host and port of the coordinator.
         relay: The host and port at which ranks meet that can't reach each other.
-        key: The run's key. Without one, the ranks exchange their data over gloo.
+        key: The run's key.
         host: The IP address at which the other ranks reach this one.
         source: The IP address to dial from, or "" for any.
         attempt: The number under which the coordinator has started this rank.
@@ -135,7 +136,7 @@ class Contact:
 
     address: Sequence[Any]
     relay: Sequence[Any]
-    key: str | None
+    key: str
     host: str
     source: str
     attempt: int
@@ -153,7 +154,9 @@ class WorkerJob:
         folder: The run folder, if this machine knows it.
         resumed: Whether the run has begun in that folder.
         scratch: The command's temporary folder, in which the data may have been read already.
-        contact: How to reach the coordinator, on several machines.
+        contact: How to reach the coordinator, if there is one.
+        address: Without one, the IP address at which the ranks listen.
+        store: Under ``--address``, the host and port of the store in which all ranks meet.
         offer: Under ``thinwire start``, the offer without its settings and files.
         interruption: Why the workers are started again, if a loss or a failure has caused that.
         usual_settings: The values that settings had before they were lowered for lack of memory.
@@ -168,6 +171,8 @@ class WorkerJob:
     resumed: bool = False
     scratch: str | None = None
     contact: Contact | None = None
+    address: str = LOOPBACK
+    store: Sequence[Any] = ()
     offer: RunOffer | None = None
     interruption: str = ""
     usual_settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)

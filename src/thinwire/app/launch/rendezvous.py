@@ -1,4 +1,4 @@
-"""Connects the ranks that torchrun has started through torch's store, until gloo takes over.
+"""Connects the ranks of torchrun or ``--address`` through torch's store, until gloo takes over.
 
 Through the store they share their addresses, what rank 0 has decided, and the reason if one of them
 exits early. With ``--max-restarts``, it outlives the ranks and still has the keys of earlier
@@ -21,7 +21,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from torch.distributed.distributed_c10d import PrefixStore, init_process_group
+from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but not exported
+from torch.distributed.distributed_c10d import PrefixStore, Store, init_process_group
 from torch.distributed.rendezvous import rendezvous
 
 from thinwire.app.config.config import ConfigError
@@ -44,16 +45,32 @@ _MAX_BYTES = 2000  # bytes that are read of another rank's failure
 
 @functools.cache
 def open_rendezvous() -> Rendezvous:
-    """Return the rendezvous of this process. A second one would look like a restart."""
+    """Return the rendezvous of one of torchrun's ranks. A second one would look like a restart."""
     rank = int(os.environ["RANK"])
     world_size = int(os.environ["WORLD_SIZE"])
-    return Rendezvous(rank, world_size, verbose=os.environ.get("LOCAL_RANK") == "0")
+    store, _, _ = next(rendezvous("env://", rank, world_size))
+    return Rendezvous(store, rank, world_size, verbose=os.environ.get("LOCAL_RANK") == "0")
+
+
+def open_store(
+    host: str, port: int, timeout: float, listener: socket.socket | None = None
+) -> Store:
+    """Connect to torch's store, or serve it on a ``listener``. Raises RuntimeError."""
+    return TCPStore(
+        host,
+        port,
+        is_master=listener is not None,
+        timeout=datetime.timedelta(seconds=timeout),
+        wait_for_workers=False,
+        master_listen_fd=None if listener is None else listener.detach(),
+    )
 
 
 class Rendezvous:
     """Connects one rank to the others of the same start.
 
     Args:
+        store: The store that all ranks reach.
         rank: The rank of this process.
         world_size: The number of ranks on all machines.
         verbose: Whether this rank tells the user who is waited for, as the first of a machine does.
@@ -62,13 +79,12 @@ class Rendezvous:
         job_store: The keys that last as long as torchrun, through all its restarts.
     """
 
-    def __init__(self, rank: int, world_size: int, verbose: bool) -> None:
+    def __init__(self, store: Store, rank: int, world_size: int, verbose: bool) -> None:
         self.rank = rank
         self.world_size = world_size
         self.verbose = verbose
         self._has_met = False
         self._joined = False  # Until it has joined, the others wait for this rank.
-        store, _, _ = next(rendezvous("env://", rank, world_size))
         self.job_store = PrefixStore(_PREFIX, store)
         # The version is part of the token, so that a rank with other code is not waited for.
         self._version = versions.get_versions()["thinwire"]
@@ -133,22 +149,24 @@ class Rendezvous:
         self._wait(lambda: [] if self._store.check([name]) else [0], math.inf, verbose=False)
         return json.loads(self._store.get(name))
 
-    def wait_for_all(self, name: str, value: str = "", timeout: float = math.inf) -> None:
-        """Store a value of this rank, and wait until all ranks have. Raises as ``share`` does."""
+    def gather(self, name: str, value: str = "", timeout: float = math.inf) -> list[bytes]:
+        """Store a value of this rank, and return those of all. Raises as ``share`` does."""
         self._store.set(f"{name}/{self.rank}", value)
         self._wait(lambda: self._list_missing(self._store, name), timeout, self.verbose)
+        return self._store.multi_get([f"{name}/{rank}" for rank in range(self.world_size)])
 
-    def init_group(self, timeout: datetime.timedelta) -> None:
+    def init_group(self, timeout: datetime.timedelta, master: str) -> None:
         """Wait for all ranks, and create torch's default process group with them.
+
+        ``master`` is the name or the IP address of the store's machine.
 
         Raises:
             ConfigError: Another rank has ended because of a mistake in its settings.
             LinkError: Another rank has ended for another reason, or does not come.
         """
         self.meet(timeout.total_seconds())
-        own = describe_host(os.environ["MASTER_ADDR"])
-        self.wait_for_all("address", own.to_json(), timeout.total_seconds())
-        stored = self._store.multi_get([f"address/{rank}" for rank in range(self.world_size)])
+        own = describe_host(master)
+        stored = self.gather("address", own.to_json(), timeout.total_seconds())
         name = choose_interface(own, [Host.from_json(data) for data in stored])
         if name is not None:  # gloo has to listen where the other machines reach this one.
             os.environ.setdefault(interfaces.GLOO, name)
@@ -181,7 +199,7 @@ class Rendezvous:
                 verbose = False
                 others = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
                 notify(f"waiting for rank {missing[0]}{others}")
-            time.sleep(_POLL_S)
+            time.sleep(min(_POLL_S, waited))  # Most waits are over at once.
 
     def _check_peers(self) -> None:
         """Raise the error that another rank has published, or LinkError if one has restarted."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import datetime
 import hmac
+import os
 import re
 import secrets
 import ssl
@@ -14,6 +15,7 @@ from pathlib import Path
 from thinwire.network.tls.tickets import derive
 
 KEY_VARIABLE = "THINWIRE_KEY"
+TOKEN_VARIABLE = "THINWIRE_RELAY_TOKEN"
 _LETTERS = 24  # of five bits each
 _DISTINCT = 10  # letters at least; a random key has fewer once in millions
 
@@ -34,17 +36,6 @@ class Key:
         self.text = re.sub(r"""[\s'"-]""", "", text).lower()
         if not re.fullmatch(f"[a-z2-7]{{{_LETTERS}}}", self.text):
             raise ValueError(f"a key has {_LETTERS} letters and digits, as thinwire start shows it")
-        self._derive()
-
-    @classmethod
-    def public(cls) -> Key:
-        """Return the key of runs without one. Everybody knows it, and no text stands for it."""
-        key = cls.__new__(cls)
-        key.text = "public"
-        key._derive()  # noqa: SLF001
-        return key
-
-    def _derive(self) -> None:
         self.secret, self.run, self.relay_secret = (
             derive(self.text.encode(), purpose) for purpose in (b"ticket", b"run", b"relay")
         )
@@ -70,6 +61,11 @@ class Key:
         return signed.public_bytes(forms.Encoding.PEM) + secret.private_bytes(
             forms.Encoding.PEM, forms.PrivateFormat.PKCS8, forms.NoEncryption()
         )
+
+
+def read_env_token() -> str:
+    """Return the relay's token in the environment, or "" if there is none."""
+    return os.environ.get(TOKEN_VARIABLE, "").strip().strip("'\"")
 
 
 def is_weak(text: str) -> bool:

@@ -10,8 +10,8 @@ import torch
 import transformers
 
 from tests.app.train.bare_trainer import BareTrainer
+from tests.app.train_line import parse_train_args
 from tests.models import seeing
-from thinwire.app.cli.train import parse_train_args
 from thinwire.app.planning.resolve.choosing import choose_defaults
 from thinwire.app.planning.resolve.images import suit_images
 from thinwire.app.planning.resolve.resolve import resolve

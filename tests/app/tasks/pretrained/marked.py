@@ -8,7 +8,7 @@ import tokenizers
 import torch
 import transformers
 
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.planning.resolve.choosing import build_sampler
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.tasks.registry import task_of

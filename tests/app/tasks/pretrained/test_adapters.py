@@ -13,9 +13,9 @@ import pytest
 import torch
 import transformers
 
+from tests.app.train_line import read_arguments
 from tests.models import saved
 from tests.models.families import tokens
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.export import pretrained
 from thinwire.app.runs.stored_run import StoredRun

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from tests.app.tasks.pretrained.test_chats import said
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.data import large
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.tasks.batches import Samples

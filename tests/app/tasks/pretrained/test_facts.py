@@ -1,10 +1,10 @@
 """The facts of a model are found once, and the plans of a process share one model."""
 
 import pytest
-from thinwire.app.launch.preparing import check_inputs
+from thinwire.app.launch.preflight import check_inputs
 
+from tests.app.train_line import read_arguments
 from tests.models import saved, todays
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.estimate.work import make_per_block_config
 from thinwire.app.planning.resolve.consistency import complete_config

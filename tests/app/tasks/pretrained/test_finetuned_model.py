@@ -20,7 +20,7 @@ from tests.app.tasks.pretrained.finetuning import (
     tuned,
     write_rows,
 )
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config.choices import Arrangement, compose
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.given import Given

@@ -11,7 +11,7 @@ import torch
 from PIL import Image
 
 import thinwire as tw
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.tasks.registry import task_of
 

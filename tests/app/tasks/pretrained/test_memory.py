@@ -8,9 +8,9 @@ import torch
 import transformers
 
 from tests.app import pooled_runs as runs
+from tests.app.train_line import read_arguments
 from tests.models import saved
 from tests.models.test_experts import save
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.estimate import memory
 from thinwire.app.planning.resolve import consistency

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from thinwire.app.launch.preparing import resolve_plan
 
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError, ResolvedConfig
 from thinwire.app.planning.resolve.consistency import complete_config
 

@@ -13,8 +13,8 @@ import transformers
 
 from tests.app import one_process
 from tests.app.tasks.pretrained.test_seq2seq import model as seq2seq_model
+from tests.app.train_line import parse_train_args
 from tests.models import saved
-from thinwire.app.cli.train import parse_train_args
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve import resuming

@@ -9,8 +9,8 @@ import transformers
 
 from tests.app import one_process
 from tests.app.tasks.pretrained.test_microbatches import IN_MEMORY, positions_counted, text
+from tests.app.train_line import parse_train_args
 from tests.models import saved, todays
-from thinwire.app.cli.train import parse_train_args
 from thinwire.app.export.export import export_run
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.runs import inference_settings

@@ -10,8 +10,8 @@ from PIL import Image
 
 from tests.app.data.test_accounting import said, write
 from tests.app.tasks.pretrained import test_seq2seq
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.data import large
 from thinwire.app.jobs.preview import build_data_preview
 from thinwire.app.planning.resolve.choosing import choose_defaults

@@ -11,8 +11,8 @@ import pytest
 import torch
 import transformers
 
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data.records import Record
 from thinwire.app.planning.resolve.consistency import complete_config

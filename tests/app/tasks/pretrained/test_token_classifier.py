@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from tests.app.tasks.pretrained.test_adapters import as_stored
+from tests.app.train_line import read_arguments
 from tests.models import saved
 from tests.models.families import configured
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.export import pretrained
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.tasks.base import IGNORED

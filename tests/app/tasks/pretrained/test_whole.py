@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.planning.resolve.placement import to_data_parallel

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.tasks.vision import cuts

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.app.train_line import read_arguments
 from tests.images import idx_in, labelled, write_idx
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.planning.estimate import step_time, storage
 from thinwire.app.planning.resolve import consistency

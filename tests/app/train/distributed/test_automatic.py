@@ -16,9 +16,9 @@ import torch
 
 import thinwire as tw
 from tests.app.pooled_runs import TEXT, TINY, Outcome, records, results, run, text_in
+from tests.app.train_line import parse_train_args
 from tests.distributed.pool import Pool
 from tests.distributed.setup import Case, batch, build
-from thinwire.app.cli.train import parse_train_args
 from thinwire.app.jobs.inspect import build_run_document
 from thinwire.app.planning.simulation.costs import MessageCost, Route, StageTimes
 from thinwire.app.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits

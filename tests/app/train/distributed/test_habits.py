@@ -13,9 +13,9 @@ from tests import forks, hubs
 from tests.app.evaluate.test_scoring import scored
 from tests.app.pooled_runs import TINIEST, TINY, Ending, assert_equal_runs, records, run, text_in
 from tests.app.train.distributed.test_pretrained import losses, options, summary_of
+from tests.app.train_line import read_arguments
 from tests.models import families
 from thinwire.app.cli import main
-from thinwire.app.cli.train import read_arguments
 from thinwire.app.export import publish
 from thinwire.app.tasks.pretrained import mix, texts
 from thinwire.app.train.report.page.content import Runs

@@ -21,9 +21,9 @@ from tests.app.pooled_runs import (
     run,
     saved,
 )
+from tests.app.train_line import parse_train_args
 from tests.distributed.pool import Pool
 from tests.images import idx_in
-from thinwire.app.cli.train import parse_train_args
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.runs.checkpoint import weights
 from thinwire.app.tasks import batches

@@ -12,11 +12,11 @@ import torch
 from safetensors.torch import load_file
 
 from tests.app.pooled_runs import TINY, Ending, assert_equal_runs, place_of, run, text_in
+from tests.app.train_line import parse_train_args, read_arguments
 from tests.command_lines import parse_generate_args
 from tests.distributed.pool import Pool
 from tests.models import saved
 from thinwire.app.cli.export import parse_export_args
-from thinwire.app.cli.train import parse_train_args, read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.export.export import export_run
 from thinwire.app.generate.generate import run_generation

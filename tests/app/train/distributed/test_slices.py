@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.app import pooled_runs as runs
-from thinwire.app.cli.train import read_arguments
+from tests.app.train_line import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve import consistency, spec_checks
 

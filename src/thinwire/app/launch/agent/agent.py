@@ -13,7 +13,6 @@ from typing import Any
 from thinwire.app.config.config import Config
 from thinwire.app.launch.agent import versions
 from thinwire.app.launch.agent.environment import Environment
-from thinwire.app.launch.agent.versions import MismatchError
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.local.workers import DEBOUNCE_S, Workers
@@ -38,7 +37,7 @@ class Agent(RpcEndpoint, ABC):
     Args:
         environment: This machine.
         address: The address of the coordinator, or of its relay.
-        key: The run's key, or None if it has none.
+        key: The run's key.
         source: The IP address to dial from, or "" for any.
 
     Attributes:
@@ -50,7 +49,7 @@ class Agent(RpcEndpoint, ABC):
     """
 
     def __init__(
-        self, environment: Environment, address: Address, key: Key | None, source: str = ""
+        self, environment: Environment, address: Address, key: Key, source: str = ""
     ) -> None:
         super().__init__(environment.make_link())
         self.environment = environment
@@ -138,7 +137,7 @@ class Agent(RpcEndpoint, ABC):
     def handle_task_error(self, error: ValueError | OSError) -> None:
         """Leave the run, since what this machine was doing has failed."""
         line = full_disk_line(error, self.folder.absolute()) or one_line(error)
-        self.leave_run(2, line, isinstance(error, MismatchError))
+        self.leave_run(2, line)
 
     @property
     def phase_name(self) -> str | None:
@@ -153,24 +152,23 @@ class Agent(RpcEndpoint, ABC):
         """Return the coordinator's greeting. Raises ConfigError if its thinwire version differs."""
         offer: dict[str, Any] = await self.request("machine", host=self.environment.host)
         now = self.environment.read_wall_clock()
-        for note in versions.compare_greeting(offer, now, self.format_value_mismatch):
+
+        def format_mismatch(name: str, ours: str, theirs: str) -> str:
+            return f"{name} is {ours} here and {theirs} on {offer['host']}"
+
+        for note in versions.compare_greeting(offer, now, format_mismatch):
             self.on_say(note)
         return offer
-
-    def format_value_mismatch(
-        self, name: str, ours: str, theirs: str, offer: Mapping[str, Any]
-    ) -> str:
-        return f"{name} is {ours} here and {theirs} on {offer['host']}"
 
     def is_coordinator_gone(self) -> bool:
         # A relay that refuses connections is only being restarted.
         refusals = (RunEnded,) if self.caller.has_relay else (ConnectionRefusedError, WrongKey)
         return bool(self.link.ended) or isinstance(self.caller.error, refusals)
 
-    def leave_run(self, code: int, reason: str, is_mismatch: bool = False, hint: str = "") -> None:
+    def leave_run(self, code: int, reason: str, hint: str = "") -> None:
         """Leave the run. Only this machine shows the ``hint``, at the end of its line."""
         if self.exit_code is None:
-            self.send("leaving", code=code, why=reason, is_mismatch=is_mismatch)
+            self.send("leaving", code=code, why=reason)
             line = reason + hint
             self.on_end(code, line if code > 128 else f"error: {line}")
 
@@ -249,13 +247,13 @@ class Agent(RpcEndpoint, ABC):
         self, workers: Workers, orders: Mapping[str, Any], job: WorkerJob
     ) -> None:
         """Run this machine's ranks, and tell the coordinator how they have ended."""
-        host = self.rank_address(str(orders["host"]))
+        host = str(orders["host"]) or self._source
         if not host:
             host = interfaces.address_towards(self.caller.reached) or ""
         contact = Contact(
             address=self.caller.address,
             relay=self.relay or self.caller.address,
-            key=self._key.text if self._key else None,  # The workers' folder is this user's alone.
+            key=self._key.text,  # The workers' folder is this user's alone.
             host=host,
             source=self._source,
             attempt=int(orders["attempt"]),
@@ -297,7 +295,3 @@ class Agent(RpcEndpoint, ABC):
         """Tell the coordinator why this machine's ranks have failed."""
         if self.exit_code is None:  # Otherwise this machine has killed them, since it leaves.
             self.send("failed", failure=dataclasses.asdict(failure))
-
-    def rank_address(self, reached_at: str) -> str:
-        """Return the address of this machine's ranks, given the one that others dialled."""
-        return reached_at or self._source

@@ -43,9 +43,9 @@ class Environment:
     def make_link(self, name: bytes | None = None) -> Link:
         return conversation.make_link(name)
 
-    def dial(self, link: Link, address: Address, key: Key | None, source: str) -> Caller:
+    def dial(self, link: Link, address: Address, key: Key, source: str) -> Caller:
         """Keep a link connected to the coordinator."""
-        return Caller(link, address, key or Key.public(), source)
+        return Caller(link, address, key, source)
 
     def check_installation(self, config: Config, trains: bool, keep_device: bool) -> Config:
         return preload_and_check(config, trains, keep_device)

@@ -10,8 +10,9 @@ from pathlib import Path
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.spelling import CONFIG_FILE, read_tables
-from thinwire.app.launch.local import launcher
+from thinwire.app.launch.local import processes
 from thinwire.app.launch.messages import print_exit_reason
+from thinwire.app.launch.peers import find_peers
 
 
 @contextlib.contextmanager
@@ -27,7 +28,7 @@ def share_config_errors(argv: Sequence[str]) -> Iterator[None]:
         yield
     except ConfigError as error:
         address = _find_address(argv)
-        by_torchrun = (launcher.count_ranks() or 1) > 1
+        by_torchrun = (find_peers().world_size or 1) > 1
         if address is None and not by_torchrun:
             raise
         print_exit_reason(f"error: {error}")
@@ -36,7 +37,8 @@ def share_config_errors(argv: Sequence[str]) -> Iterator[None]:
 
             open_rendezvous().publish_failure(str(error), 2)
         else:
-            from thinwire.app.launch.agent.by_address import send_setup_error
+            processes.preload_modules(["numpy", "torch"])
+            from thinwire.app.launch.local.same_line import send_setup_error
 
             send_setup_error(address or "", str(error))
         sys.exit(2)

@@ -5,20 +5,17 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from importlib import metadata
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import thinwire
 from thinwire.app.config.config import ConfigError
 from thinwire.utils.console.words import printable
 from thinwire.utils.installation import Installation, identify_own
 
-if TYPE_CHECKING:
-    from thinwire.app.launch.agent.environment import Environment
-
 _CLOCK_S = 60.0
 _MAX_CHARS = 64  # of a version
 #: Raise it when the messages between machines change, since the release number may stay the same.
-_PROTOCOL = 26
+_PROTOCOL = 27
 _REMEDY = "install the same commit on all machines"
 
 
@@ -34,29 +31,20 @@ def get_versions() -> dict[str, str]:
     }
 
 
-def describe_self(environment: Environment) -> dict[str, Any]:
-    """Return the part of a coordinator's greeting that ``compare_greeting`` reads."""
-    return {
-        "host": environment.host,
-        "time": environment.read_wall_clock(),
-        "code": identify_own(),
-        "versions": get_versions(),
-    }
-
-
-class MismatchError(ConfigError):
-    """Raised for a difference between two machines, with a message that names both."""
+def describe_code() -> dict[str, Any]:
+    """Return what ``compare_greeting`` reads of a greeting, beside its ``host`` and ``time``."""
+    return {"code": identify_own(), "versions": get_versions()}
 
 
 def compare_greeting(
     greeting: Mapping[str, Any],
     now: float,
-    format_mismatch: Callable[[str, str, str, Mapping[str, Any]], str],
+    format_mismatch: Callable[[str, str, str], str],
 ) -> Iterator[str]:
     """Yield a note on each difference from the coordinator's machine.
 
     Raises:
-        MismatchError: The two installations can't work together.
+        ConfigError: The two installations can't work together.
     """
     ours = get_versions()
     theirs = _read_versions(greeting)
@@ -66,10 +54,10 @@ def compare_greeting(
         if _parse_protocol(there) == _PROTOCOL:  # Then it names its commit in the same form.
             here += f" ({identify_own()})"
             there += f" ({Installation.from_json(greeting['code'])})"
-        difference = format_mismatch("thinwire", here, there, greeting)
-        raise MismatchError(f"{difference}{format_older(greeting)}; {_REMEDY}")
+        difference = format_mismatch("thinwire", here, there)
+        raise ConfigError(f"{difference}{format_older(greeting)}; {_REMEDY}")
     if ours["torch"] != theirs["torch"]:
-        difference = format_mismatch("torch", ours["torch"], theirs["torch"], greeting)
+        difference = format_mismatch("torch", ours["torch"], theirs["torch"])
         yield f"note: {difference}; that works if both give the same bytes"
     ahead = now - greeting["time"]
     if abs(ahead) > _CLOCK_S:

@@ -3,5 +3,5 @@
 ``coordinator`` has the protocol, and takes a run through its ``phases``. The ``roster`` has the
 ``records`` of its machines and ranks, and their slots. One policy decides for the whole run:
 ``training``, ``elastic``, ``scripts``, or for other jobs ``start``, on which those build.
-``no_recovery`` is the policy of ``--address``. ``collector`` fetches checkpoints and the result.
+``collector`` fetches checkpoints and the result.
 """

@@ -33,6 +33,7 @@ from thinwire.app.launch.coordinator.phases import Ended, Fetching, Gathering, P
 from thinwire.app.launch.coordinator.records import Attempt, Machine, Peer, Rank, State
 from thinwire.app.launch.coordinator.roster import GONE_S, Roster
 from thinwire.app.launch.failures import Failure
+from thinwire.app.launch.messages import explain_stop
 from thinwire.app.launch.protocol.conversation import SILENT_S, choose_tick, read_clock
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key
@@ -43,12 +44,6 @@ from thinwire.utils.console.words import Status
 
 CAUSE_WAIT_S = 2.0  # for the machine on which something went wrong to say so
 _FIRST_BYTES = 1 << 20  # of the first message on a link
-#: These signals have the same numbers on all systems, but Windows has no name for SIGHUP.
-_STOP_CAUSES = {
-    1: "its terminal was closed (SIGHUP)",
-    2: "Ctrl-C was pressed there",
-    15: "it has received SIGTERM",
-}
 
 
 class RunOver(Exception):
@@ -215,7 +210,8 @@ class Coordinator:
     def _build_greeting(self, machine: Machine) -> Mapping[str, Any]:
         greeting = self.policy.make_greeting(machine)
         LOG.info("%s has connected", machine.host)
-        return {**greeting, **versions.describe_self(self.environment)}
+        machine_facts = {"host": self.environment.host, "time": self.environment.read_wall_clock()}
+        return {**greeting, **machine_facts, **versions.describe_code()}
 
     async def serve(self) -> None:
         """Serve until the run is over, and then send the exit code to all reachable machines."""
@@ -372,7 +368,7 @@ class Coordinator:
             others = [rank.card for group in groups if group is not ranks for rank in group]
             for rank in ranks:
                 rank.is_introduced = True
-                rank.send("cards", own=cards, others=others, store=ranks[0].store)
+                rank.send("cards", own=cards, others=others)
 
     def _keep_reports(self) -> None:
         """Log the machines' reports, and show those on kernels here and on their own machine."""
@@ -393,9 +389,8 @@ class Coordinator:
             if is_remote and machine.stop_signal and self.is_news(machine, "stop"):
                 others = [other for other in self.roster.slots.values() if other is not machine]
                 verb = "pauses" if self.policy.can_pause else "stops"
-                cause = _STOP_CAUSES.get(machine.stop_signal, "it has received a signal")
                 name = self.roster.format_name(slot)
-                self.announce(f"{name} {verb} the run, since {cause}", others)
+                self.announce(f"{name} {verb} the run, {explain_stop(machine.stop_signal)}", others)
 
     def _announce_waits(self) -> None:
         """Announce, once each, the waits that have made no progress for ten seconds."""

@@ -60,12 +60,10 @@ class Rank(Peer):
     Attributes:
         attempt: The number under which it was started.
         card: Its name, and where it listens.
-        store: The port of torch's store, at rank 0 of a run that uses gloo.
         sent_to_ranks: The bytes that it has sent to others, and those sent again.
         paths: Whether each of its links is relayed, or None while it dials that one.
         awaited: The ranks from which it has heard nothing for a while, each with whether their link
             has a connection.
-        unreachable: The ranks that it does not reach, each with the system's reason.
         overdue: The ranks whose messages it has waited for too long.
         join_step: The step of its model, while its replica waits to be admitted.
         remarks: The lines of a script's rank for all screens, and whether each ends the run.
@@ -77,25 +75,22 @@ class Rank(Peer):
         self.attempt = -1
         self.rank = -1
         self.card: list[Any] = []
-        self.store = 0
         self.is_introduced = False
         self.has_finished = False
         self.sent_to_ranks = (0, 0)
         self.paths: dict[str, bool | None] = {}
         self.awaited: dict[str, bool] = {}
-        self.unreachable: dict[str, str] = {}
         self.overdue: set[str] = set()
         self.join_step: int | None = None
         self.remarks: list[tuple[str, bool]] = []
         self.on_roster: Callable[..., Any] = lambda step: None
         self.on_store: Callable[..., Any] = lambda **request: None
 
-    def on_rank(self, attempt: int, rank: int, card: list[Any], store: int) -> None:
+    def on_rank(self, attempt: int, rank: int, card: list[Any]) -> None:
         outer = "" if is_loopback(self.address) else self.address
         self.card = [str(card[0]), str(card[1]), int(card[2]), outer]
         self.attempt = int(attempt)
         self.rank = int(rank)
-        self.store = int(store)
         self._register(self)
 
     def on_links(self, sent: int, resent: int, paths: dict[str, bool | None]) -> None:
@@ -107,9 +102,6 @@ class Rank(Peer):
 
     def on_waiting(self, name: str, is_connected: bool) -> None:
         self.awaited[name] = is_connected
-
-    def on_unreachable(self, name: str, why: str) -> None:
-        self.unreachable[name] = str(why)[:_MAX_CHARS]
 
     def on_knock(self, step: int) -> None:
         self.join_step = int(step)
@@ -166,7 +158,7 @@ class Machine(Peer):
         badge: The text by which a machine that has ever stayed for another names itself.
         is_held: Whether it waits for ``admit`` before it fetches any file.
         lack: What it waits for while it prepares itself, if anything.
-        exit_cause: Why it has left; ``is_mismatch`` says that the text names it.
+        exit_cause: Why it has left.
         stop_signal: The signal on which it asks the run to save and stop, or 0.
         reports: Its parts of the bug report that are yet to be written.
         kinds: Whether each of the run's input files is data, a model's or code.
@@ -194,7 +186,6 @@ class Machine(Peer):
         self.last_slot = 0
         self.lack = ""
         self.exit_cause: Failure | None = None
-        self.is_mismatch = False
         self.stop_signal = 0
         self.stays = False
         self.badge = ""
@@ -282,9 +273,8 @@ class Machine(Peer):
     def on_pong(self) -> None:
         self.attempt.pings = 2
 
-    def on_leaving(self, code: int, why: str, is_mismatch: bool) -> None:
+    def on_leaving(self, code: int, why: str) -> None:
         self.exit_cause = Failure(int(code), str(why)[:_MAX_CHARS])
-        self.is_mismatch = is_mismatch
 
     def on_stopping(self, number: int) -> None:
         self.stop_signal = int(number)

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from thinwire.app.config.config import Config
 from thinwire.app.launch.coordinator.records import Machine, Rank, State
+from thinwire.app.launch.messages import name_machine
 
 GONE_S = 1.0  # without a connection, after which a machine may be lost
 
@@ -124,8 +125,7 @@ class Roster:
         host = host or self.slots[slot].host
         if self.size != (self.config.machines or 1):  # The run has yet to be arranged for them.
             return host
-        numbers = self.config.get_ranks(slot)
-        ranks = f"ranks {numbers[0]}–{numbers[-1]}" if len(numbers) > 1 else f"rank {numbers[0]}"
+        remark = ""
         if self.config.parallel.elastic and self.group_size > 1:
-            ranks += f", in replica {slot // self.group_size}"
-        return f"{host} ({ranks})"
+            remark = f", in replica {slot // self.group_size}"
+        return name_machine(host, self.config.get_ranks(slot), remark)

@@ -30,7 +30,10 @@ from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.streams import erase_on_output
 
 _POLL_S = 0.01
-_BLAS = "OPENBLAS_NUM_THREADS"
+_ENDING_S = 2.0  # for a thread to end
+#: CUDA's allocator warns whenever it has to empty its cache, which is usual on a full card. torch's
+#: store warns of a lost connection, and of every machine whose own address has no name.
+_QUIET_TORCH = {"TORCH_CPP_LOG_LEVEL": "ERROR"}
 _THREADS = Path("/proc/self/task")
 
 
@@ -39,12 +42,13 @@ def limit_import_overhead() -> Iterator[None]:
     """Keep imports within the block from starting BLAS threads and from collecting garbage.
 
     With the threads of numpy's and scipy's BLAS, this process could not fork. Garbage collection
-    takes a fifth of the time of an import.
+    takes a fifth of the time of an import. torch also reads its log level at that time.
     """
     with contextlib.ExitStack() as stack:
-        if _BLAS not in os.environ:
-            os.environ[_BLAS] = "1"
-            stack.callback(os.environ.pop, _BLAS)
+        for name, value in {"OPENBLAS_NUM_THREADS": "1", **_QUIET_TORCH}.items():
+            if name not in os.environ:
+                os.environ[name] = value
+                stack.callback(os.environ.pop, name)
         if gc.isenabled():
             gc.disable()
             stack.callback(gc.enable)
@@ -103,8 +107,27 @@ def can_fork() -> bool:
 
 
 def _has_no_other_threads() -> bool:
-    harmless = 1 if status_line.STATE.thread is None else 2  # The pulse rests during a fork.
-    return len(list(_THREADS.iterdir())) <= harmless
+    """Return whether this process has no other thread than the pulse, which rests during a fork.
+
+    Python's ``join`` returns before the system has ended a thread, and on busy cores that thread
+    waits for its turn. Unlike the idle threads of a native library, it does not sleep.
+    """
+    harmless = [threading.current_thread(), status_line.STATE.thread]
+    known = {str(thread.native_id) for thread in harmless if thread is not None}
+    working = {str(thread.native_id) for thread in threading.enumerate()}
+    end = time.monotonic() + _ENDING_S
+    while others := [path for path in _THREADS.iterdir() if path.name not in known]:
+        is_working = any(path.name in working for path in others)
+        if is_working or all(map(_is_asleep, others)) or time.monotonic() > end:
+            return False
+        time.sleep(_POLL_S / 10)
+    return True
+
+
+def _is_asleep(thread: Path) -> bool:
+    with contextlib.suppress(OSError):  # It has ended.
+        return b"\nState:\tS" in (thread / "status").read_bytes()
+    return False
 
 
 class ForkedProcess:
@@ -290,10 +313,7 @@ def start_worker(
     command = [sys.executable, *unbuffered, "-m", "thinwire", *argv]
     # Ctrl-C reaches all processes of a console on Windows, except those in a group of their own.
     flags = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
-    environment = os.environ.copy()
-    if target is not None:
-        # CUDA's allocator warns whenever it has to empty its cache, which is usual on a full card.
-        environment.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    environment = dict(os.environ) if target is None else _QUIET_TORCH | os.environ
     start: Callable[..., subprocess.Popen[Any]] = functools.partial(
         subprocess.Popen, command, stdin=subprocess.PIPE, creationflags=flags, env=environment
     )

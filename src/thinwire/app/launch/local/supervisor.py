@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure, format_restart
@@ -30,7 +31,14 @@ class Supervisor:
     """Watches the ``workers``, and writes their reports into the ``bug_report``.
 
     Once optional kernels may have caused a failure, all later jobs do without them.
+
+    Attributes:
+        is_first: Whether these workers have rank 0.
+        can_restart: Whether they can be started again without other machines.
     """
+
+    is_first = True
+    can_restart = True
 
     def __init__(self, workers: Workers, bug_report: BugReport) -> None:
         self.workers = workers
@@ -54,19 +62,28 @@ class Supervisor:
         with handle_signals(handle_signal), activity:
             try:
                 workers.submit_job(job.without_kernels() if self._distrusts_kernels else job)
-                while not workers.poll_ended(_GRACE_S):
-                    self._keep_reports()
-                    time.sleep(_POLL_S)
-                result = workers.collect_result()
+                result = self.wait_for_result()
                 if result != 0:  # Otherwise they have ended, or wait for another job.
                     workers.stop()
             except _Aborted as aborted:
                 workers.stop()
-                print_exit_reason(format_aborted(aborted.args[0], workers.phase, resume_command))
-                return int(128 + aborted.args[0])
-        self._keep_reports()
+                signum: int = aborted.args[0]
+                print_exit_reason(format_aborted(signum, workers.phase, self.format_resume_command))
+                return 128 + signum
+        self.keep_reports()
         self._distrusts_kernels |= isinstance(result, Failure) and result.suspects_kernels
         return result
+
+    def wait_for_result(self) -> int | Failure:
+        """Wait until the workers have ended their job, or one of them has failed."""
+        while not self.workers.poll_ended(_GRACE_S):
+            self.keep_reports()
+            time.sleep(_POLL_S)
+        return self.workers.collect_result()
+
+    def format_resume_command(self, folder: Path) -> str:
+        """Return the command that resumes the run in ``folder``."""
+        return resume_command(folder)
 
     def run_or_fall_back(self, job: WorkerJob) -> int | Failure:
         """Run a job that stores nothing, and once more if plain torch may avoid its failure."""
@@ -77,7 +94,8 @@ class Supervisor:
         self.workers.restart(job.config, job.config.parallel.keep_going)
         return self.run(job)
 
-    def _keep_reports(self) -> None:
+    def keep_reports(self) -> None:
+        """Write the workers' new reports into the log, and show those on kernels."""
         for report in self.workers.take_reports():
             if line := self.bug_report.add(report):
                 notify(line)
@@ -87,7 +105,7 @@ class Supervisor:
         workers = self.workers
         if isinstance(result, Failure):
             log = self.bug_report.format_hint() if result.code == 1 else ""
-            remedy = resume_hint(workers.phase, resume_command)
+            remedy = resume_hint(workers.phase, self.format_resume_command)
             print_exit_reason(f"error: {result.final_reason}{log}{remedy}")
             if result.is_not_finite:
                 outcome.note_fields(not_finite=True)

@@ -56,6 +56,7 @@ from thinwire.app.launch.messages import (
 )
 from thinwire.app.launch.offer import WorkerJob
 from thinwire.app.launch.protocol.rank_client import RankClient
+from thinwire.app.launch.rendezvous import Rendezvous, open_store
 from thinwire.app.launch.script import rank as script
 from thinwire.app.launch.worker_reports import Reporter, describe_installation
 from thinwire.app.planning import threads
@@ -165,7 +166,7 @@ def _run_builtin_job(
         size,
         local_rank,
         len(config.get_ranks(config.get_machine(rank))),
-        init_group=partial(_init_local_group, config, job, worker_dir, rank),
+        init_group=partial(_init_gloo_group, config, job, worker_dir, rank),
         report_failure=files.make_failure_writer(worker_dir, rank),
         reporter=Reporter(partial(files.write_report, worker_dir)),
         resume_command=resume_line,
@@ -222,10 +223,15 @@ def should_stay_alive(job: WorkerJob) -> bool:
     return len(devices.choose_all(job.config.device)) == 1
 
 
-def _init_local_group(config: Config, job: WorkerJob, worker_dir: Path, rank: int) -> None:
+def _init_gloo_group(config: Config, job: WorkerJob, worker_dir: Path, rank: int) -> None:
     # These stay set for the later groups of links, replicas and tensor parallelism.
-    os.environ.update(interfaces.make_variables(interfaces.LOOPBACK))
+    os.environ.update(interfaces.make_variables(job.address))
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
+    if job.store:
+        host, port = job.store
+        store = open_store(host, port, config.pipeline.first_deadline)
+        Rendezvous(store, rank, config.processes, verbose=False).init_group(timeout, host)
+        return
     name = files.TRAINING if job.request is None else files.REQUEST  # Each needs a new file.
     dist.init_process_group("gloo", f"file://{worker_dir / name}", timeout, config.processes, rank)
 

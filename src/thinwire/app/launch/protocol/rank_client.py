@@ -4,25 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime
 import itertools
 import math
-import os
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
-
-import torch.distributed as dist
 
 from thinwire.app.config.config import Config
 from thinwire.app.config.quantities import get_ports
 from thinwire.app.launch.protocol.conversation import TICK_S, RpcEndpoint
 from thinwire.app.train.place import Roster
-from thinwire.network import interfaces
 from thinwire.network.tls import dialling, group, sockets
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.node import Node, NodeInfo
-from thinwire.network.tls.tickets import Way
 from thinwire.network.tls.transport import SealedTransport
 from thinwire.network.transport import ConnectionLost, Handle, TransportError
 from thinwire.utils.errors import LinkError
@@ -41,7 +35,7 @@ class RankClient:
         size: The size of its process group: all ranks, or those of its replica if that is elastic.
         address: The host and port at which to reach the coordinator.
         relay: The host and port at which ranks meet that can't reach each other.
-        key: The run's key. Without one, the ranks exchange their data over gloo.
+        key: The run's key.
         host: The IP address at which the other ranks reach this one.
         source: The IP address to dial from, or "" for any.
         attempt: The number under which the coordinator has started this rank.
@@ -56,7 +50,7 @@ class RankClient:
         size: int,
         address: Sequence[Any],
         relay: Sequence[Any],
-        key: str | None,
+        key: str,
         host: str,
         source: str,
         attempt: int,
@@ -67,39 +61,18 @@ class RankClient:
         self._is_whole = is_whole
         self.slot, self._position = divmod(rank, size)
         self.follows = follows
-        self._uses_gloo = key is None
-        self._key = Key(key) if key else Key.public()
+        self._key = Key(key)
         self._timeout = config.pipeline.first_deadline
-        self._store: Any = None
-        if self._uses_gloo:
-            # torch's store warns of every machine whose own address has no name.
-            os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
-            os.environ.update(interfaces.make_variables(host))
-            if rank == 0:
-                self._store = self._serve_store(host)
         ports = get_ports(config.link) or [0]
         self.node = Node(self._key, (relay[0], relay[1]), host, ports, source)
 
         async def dial_coordinator() -> _CoordinatorLink:
-            conn = _CoordinatorLink(self.node, connects=not self._uses_gloo)
+            conn = _CoordinatorLink(self.node)
             dialling.Caller(conn.link, (address[0], address[1]), self._key, source)
-            store = self._store.port if self._store else 0
-            conn.send("rank", attempt=attempt, rank=rank, card=self.node.info, store=store)
+            conn.send("rank", attempt=attempt, rank=rank, card=self.node.info)
             return conn
 
         self._conn: _CoordinatorLink = self.node.run(dial_coordinator())
-
-    def _serve_store(self, host: str) -> Any:
-        """Serve torch's store at a free port of ``host``. By itself, it listens everywhere."""
-        listener = sockets.listening(host, [0])
-        port = listener.getsockname()[1]
-        return self._open_store(host, port, is_master=True, master_listen_fd=listener.detach())
-
-    def _open_store(self, host: str, port: int, **options: Any) -> Any:
-        timeout = datetime.timedelta(seconds=self._timeout)
-        return dist.TCPStore(  # type: ignore[attr-defined]  # public, but not exported
-            host, port, timeout=timeout, wait_for_workers=False, **options
-        )
 
     def wait_for_group(self) -> list[str]:
         """Wait for the ranks of this one's process group, and return the names of their nodes."""
@@ -120,37 +93,7 @@ class RankClient:
 
     def init_group(self) -> None:
         """Wait for the other ranks, and create this rank's process group."""
-        conn = self._conn
-        names = self.wait_for_group()
-        if not self._uses_gloo:
-            group.init_process_group(self.node, names, self._timeout)
-            return
-        if not self.node.run(self._can_reach_all()):
-            # The coordinator has been told, and ends the run with the reason.
-            self._wait_until(lambda: False, self._timeout)
-        dist.init_process_group(
-            "gloo",
-            timeout=datetime.timedelta(seconds=self._timeout),
-            world_size=len(conn.nodes),
-            rank=self._position,
-            store=self._store or self._open_store(conn.nodes[0].host, conn.store),
-        )
-
-    async def _can_reach_all(self) -> bool:
-        """Dial each rank at an address and a port like gloo's, which would wait in silence."""
-
-        async def can_reach(info: NodeInfo) -> bool:
-            try:
-                connection = await dialling.dial(
-                    (info.host, info.port), self._key, b"", Way.DIRECT, wanted=info.name.encode()
-                )
-                connection.close()
-            except OSError as error:
-                self._conn.send("unreachable", name=info.name, why=sockets.reason(error))
-                return False
-            return True
-
-        return all(await asyncio.gather(*map(can_reach, self._conn.nodes)))
+        group.init_process_group(self.node, self.wait_for_group(), self._timeout)
 
     def _wait_until(self, condition: Callable[[], object], timeout: float) -> None:
         end = time.monotonic() + timeout
@@ -216,21 +159,17 @@ class _CoordinatorLink(RpcEndpoint):
 
     Attributes:
         nodes: The addresses of this rank's process group, once all its ranks are there.
-        store: The port of torch's store at rank 0, if the ranks use gloo.
         admission: The roster with which this rank's replica is admitted.
     """
 
-    def __init__(self, node: Node, connects: bool) -> None:
+    def __init__(self, node: Node) -> None:
         super().__init__()
         self._node = node
-        self._connects = connects
         self.nodes: list[NodeInfo] = []
-        self.store = 0
         self.admission: dict[str, Any] = {}
         node.links["hub"] = self.link
         node.on_waiting = lambda name: node.call(lambda: self._report_waiting(name))
-        if connects:
-            sockets.spawn(self._report_periodically())
+        sockets.spawn(self._report_periodically())
 
     def _report_waiting(self, name: str) -> None:
         self.send("waiting", name=name, is_connected=bool(self._node.links[name].connections))
@@ -252,12 +191,9 @@ class _CoordinatorLink(RpcEndpoint):
             await asyncio.sleep(pause)
             self.report_links()
 
-    def on_cards(self, own: list[list[Any]], others: list[list[Any]], store: int) -> None:
-        # The port is set first, since the rank's main thread continues once there are nodes.
-        self.store = int(store)
+    def on_cards(self, own: list[list[Any]], others: list[list[Any]]) -> None:
         self.nodes = [NodeInfo(*info) for info in own]
-        if self._connects:
-            self._node.meet(NodeInfo(*info) for info in (*own, *others))
+        self._node.meet(NodeInfo(*info) for info in (*own, *others))
 
     def on_admitted(self, **roster: Any) -> None:
         self.admission = roster

@@ -40,6 +40,8 @@ _FILLED_IN = (
     *("nproc", "nprocs", "pipeline.stages", "pipeline.stages_per_rank"),
     *("pipeline.schedule", "pipeline.first_ahead"),
 )
+#: These settings lay out the processes, which an arrangement does.
+_LAYS_OUT = (*by_name.list_names(Role.PROCESSES | Role.STAGES), "compare", "data.own")
 
 
 class Rearranging(enum.Enum):
@@ -48,6 +50,49 @@ class Rearranging(enum.Enum):
     NO = enum.auto()
     LAID_OUT = enum.auto()  # The user has given another layout.
     MEASURED = enum.auto()  # The user has given ``--arrange``, or another number of ``--nodes``.
+
+
+def choose_change(
+    folder: Path, stored: Config, typed: Mapping[str, Any], nodes: int, arrange: str | None
+) -> Rearranging:
+    """Return what becomes of the arrangement of a resumed run. Raises ConfigError.
+
+    ``nodes`` and ``arrange`` are the options with which it is resumed, or 0 and None.
+    """
+    machines = stored.machines or 1
+    obstacle = "its training is elastic" if was_elastic(stored) else find_obstacle(stored)
+    if arrange in ("auto", "all"):
+        if obstacle:
+            raise ConfigError(f"this run can't be arranged again, since {obstacle}")
+        return Rearranging.MEASURED
+    if typed.keys() & {*_LAYS_OUT, "parallel.data", "parallel.elastic"}:
+        return Rearranging.LAID_OUT
+    if nodes in (0, machines) or obstacle:
+        return Rearranging.NO
+    # Processes that the user has laid out continue to the bit if they are only spread out.
+    _, home = read_given(folder, stored)
+    is_whole = len(home.processes) == machines
+    is_spread = is_whole and nodes > machines and stored.processes % nodes == 0
+    if is_spread or arrange == "none":
+        return Rearranging.LAID_OUT
+    return Rearranging.MEASURED
+
+
+def was_elastic(stored: Config) -> bool:
+    """Return whether a run is elastic. Before there was a setting, plain local steps made it so."""
+    parallel = stored.parallel
+    if parallel.elastic is not None or not parallel.sync_every:
+        return bool(parallel.elastic)
+    is_plain = not (parallel.overlap or parallel.sync_seconds or stored.plan.auto)
+    return is_plain and parallel.fragments == 1 and stored.processes == parallel.data
+
+
+def find_layout_setting(values: Mapping[str, Any]) -> str | None:
+    """Return the first of the settings that lays out the processes."""
+    default = by_name.to_values(Config())
+    return next(
+        (name for name in _LAYS_OUT if values.get(name, default[name]) != default[name]), None
+    )
 
 
 def make_home(config: Config) -> Arrangement:
