@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -32,11 +32,18 @@ from thinwire.utils import devices
 from thinwire.utils._torch_internals import get_view_base
 from thinwire.utils.internal import Internal
 
-if TYPE_CHECKING:
-    from thinwire.pipeline.tied_rows import TiedRows
-
 #: A step's context has under this name the tokens with the ids of images, for the stages' modules.
 IMAGE_IDS = "thinwire.image_ids"
+
+
+class PassHooks(Protocol):
+    """The calls that a stage makes around its passes, so that tied rows are sent in time."""
+
+    def before_forward(self, microbatch: int) -> None:
+        """Prepare the forward pass of a micro-batch."""
+
+    def after_backward(self, microbatch: int) -> None:
+        """Note that the stage has added a micro-batch's gradient to its weights."""
 
 
 class PipelineStage(pipelining.PipelineStage):
@@ -130,7 +137,7 @@ class PipelineStage(pipelining.PipelineStage):
         #: Set by the pipeline if the module has ``routers``.
         self.router_loss: RouterLoss | None = None
         #: Set by the pipeline if the module has a tied embedding whose rows travel.
-        self.tied_rows: Internal[TiedRows | None] = None
+        self.tied_rows: Internal[PassHooks | None] = None
         self.step_plan: Internal[StepPlan] = StepPlan(0, False, ())
         #: The first stage's inputs by micro-batch, if the schedule does not split the batch.
         self.presplit_inputs: Internal[Sequence[tuple[Tensor, ...]]] = ()
