@@ -193,7 +193,9 @@ class PredictingEnd(AQSGDEnd):
         if key not in self._predicted_formats:
             self._predicted_formats[key] = PredictedFormat.of(self, *key)
         fast_format = self._predicted_formats[key]
-        return None if fast_format is None else FastPredicted(fast_format, self, microbatch, visit)
+        if fast_format is None:
+            return None
+        return FastPredicted(fast_format, self, self.learned, self.sent_values, microbatch, visit)
 
     def transmitted(self, microbatch: int, width: int) -> Tensor | None:
         if self.store is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,13 +19,11 @@ from thinwire.frame import Kind, Section, entry, state
 from thinwire.native.expected import PredictedStep, takes
 from thinwire.schemes.aq_sgd import harm, outliers
 from thinwire.schemes.aq_sgd.config import CHANGES, is_measured
+from thinwire.schemes.aq_sgd.end import AQSGDEnd
 from thinwire.schemes.aq_sgd.prepared import Rows
 from thinwire.schemes.base import FastMessage, Form, Visit, keys_digest
-from thinwire.schemes.prediction import Prediction, RowGroup, form_of
+from thinwire.schemes.prediction import Expectations, Prediction, RowGroup, form_of
 from thinwire.schemes.prediction.outliers import count_ordinary
-
-if TYPE_CHECKING:
-    from thinwire.schemes.aq_sgd.prediction import PredictingEnd
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,7 +41,7 @@ class PredictedFormat:
 
     @classmethod
     def of(
-        cls, end: PredictingEnd, kind: Kind, shape: tuple[int, ...], dtype: torch.dtype
+        cls, end: AQSGDEnd, kind: Kind, shape: tuple[int, ...], dtype: torch.dtype
     ) -> PredictedFormat | None:
         """Return the format, or None if messages of this form take the general path."""
         coder, ref_format = end.get_codec(kind), end.ref_format
@@ -85,17 +83,28 @@ class _Buffers:
 
 
 class FastPredicted(FastMessage):
-    """One micro-batch's message."""
+    """One micro-batch's message.
+
+    ``learned`` is the predictor of ``end``. If the end keeps values without references, the message
+    leaves them in ``sent_values``.
+    """
 
     def __init__(
-        self, fmt: PredictedFormat, end: PredictingEnd, microbatch: int, visit: Visit
+        self,
+        fmt: PredictedFormat,
+        end: AQSGDEnd,
+        learned: Expectations,
+        sent_values: dict[int, Tensor],
+        microbatch: int,
+        visit: Visit,
     ) -> None:
         keys = end.get_keys(visit)
         versions = b""
         if end.store is not None:
             versions = state(keys_digest(keys), end.references.versions(keys))
         super().__init__(fmt.form, fmt.entry + versions)
-        self._format, self._end, self._keys, self._learned = fmt, end, keys, end.learned
+        self._format, self._end, self._keys, self._learned = fmt, end, keys, learned
+        self._sent_values = sent_values
         kind, shape = fmt.form.kind, fmt.form.shape
         rows = range(shape[0])
         self._group = RowGroup(microbatch, kind, rows, shape, visit.context, visit.scale, None)
@@ -184,7 +193,7 @@ class FastPredicted(FastMessage):
         elif buffers.after is not None:
             end.store_references(self._keys, buffers.after.rows, [width] * rows)
         elif end.keeps:
-            end.sent_values[group.microbatch] = buffers.y
+            self._sent_values[group.microbatch] = buffers.y
         learned.noted(group, buffers.prediction, buffers.observed, self._change)
         if buffers.follows is not None:
             learned.noted(group, learned.predict_nothing(group), buffers.follows, False)
