@@ -432,7 +432,7 @@ def test_replaced_references_are_not_hoarded():
         link.begin(there)
         link.move(normal(2, WIDTH, seed=step), 0, there)
     for end in (link.sender, link.receiver):
-        assert all(len(spare) <= 2 for spare in end.spare_references.values())
+        assert all(len(spare) <= 2 for spare in end.spares.by_length.values())
 
 
 @pytest.mark.parametrize("spec", ["delta(raw)", "delta(int4,first=topk:0.5)", "delta(topk:0.1)"])

@@ -15,10 +15,10 @@ from thinwire.frame import Kind
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.schemes.aq_sgd.changes import Energies, RowQuantizer, StoredRows
 from thinwire.schemes.aq_sgd.config import CHANGES, KIND_OF, KINDS, AQSGDConfig
-from thinwire.schemes.aq_sgd.prepared import FAST_MESSAGES, FastFormat, Rows
-from thinwire.schemes.base import RAW, End, FastMessage, Form, Visit, limit_cache
+from thinwire.schemes.aq_sgd.prepared import FAST_MESSAGES, FastFormat
+from thinwire.schemes.aq_sgd.spares import Spares
+from thinwire.schemes.base import RAW, End, FastMessage, Visit, limit_cache
 from thinwire.schemes.rows import get_keys, keys_at, lengths_at
-from thinwire.store.reference import Reference
 from thinwire.store.references import ReferenceStore
 
 _DENSE = (Kind.VALUE, Kind.DENSE)
@@ -58,10 +58,9 @@ class AQSGDEnd(End):
         self.ref_format = REFERENCE_FORMATS[config.ref or "fp32"]
         self.store = None if config.ref is None else ReferenceStore(self.ref_format)
         self._kinds: list[list[Kind]] = []  # by micro-batch
-        self.spare_references: dict[int, list[Tensor]] = {}  # by length
+        self.spares = Spares(self.ref_format)
         self._visits: tuple[Visit, ...] = ()
         self._fast_formats: dict[tuple[Any, ...], FastFormat | None] = {}
-        self._spare_rows: Rows | None = None
         self._repaired: set[int] = set()
         self.is_dense = False  # whether this step is sent uncompressed
         self.measuring = False
@@ -94,7 +93,7 @@ class AQSGDEnd(End):
             self._plan_visits(self.store, visits, dense)
         self.is_dense = dense
         self._visits = tuple(visits)
-        limit_cache(self.spare_references)
+        limit_cache(self.spares.by_length)
         limit_cache(self._fast_formats)
 
     def _plan_visits(self, store: ReferenceStore, visits: Sequence[Visit], dense: bool) -> None:
@@ -161,7 +160,7 @@ class AQSGDEnd(End):
         before = self.references.rows(keys_at(get_keys(visit), rows))
         after = []
         for row in before:
-            spare = self.spare_references.get(row.numel())
+            spare = self.spares.by_length.get(row.numel())
             after.append(spare.pop() if spare else torch.empty_like(row))
         return StoredRows(before, after, self.ref_format)
 
@@ -186,18 +185,9 @@ class AQSGDEnd(End):
                 self.references.touch(keys)
             elif group.references is not None:
                 lengths = [visit.lengths[row] for row in group.rows]
-                self.store_references(keys, group.references, lengths)
+                self.spares.store_references(self.references, keys, group.references, lengths)
             if group.on_commit is not None:
                 group.on_commit()
-
-    def store_references(
-        self, keys: Sequence[int], rows: Sequence[Tensor], lengths: Sequence[int]
-    ) -> None:
-        """Store ``rows`` as the references of ``keys``."""
-        for old in self.references.put(keys, rows, lengths):
-            spare = self.spare_references.setdefault(old.numel(), [])
-            if len(spare) < len(rows):  # no message needs more
-                spare.append(old)
 
     # Prepared messages.
 
@@ -209,11 +199,11 @@ class AQSGDEnd(End):
             return None
         key = (kind, shape, dtype)
         if key not in self._fast_formats:
-            self._fast_formats[key] = FastFormat.of(self, *key)
+            self._fast_formats[key] = FastFormat.of(self.get_codec(kind), self.ref_format, *key)
         fast_format = self._fast_formats[key]
         if fast_format is None:
             return None
-        return FAST_MESSAGES[kind](fast_format, self, get_keys(visit))
+        return FAST_MESSAGES[kind](fast_format, self.references, self.spares, get_keys(visit))
 
     def get_common_kind(self, microbatch: int, visit: Visit) -> Kind | None:
         """Return the kind of all rows of a micro-batch, if it is fit for the fast path."""
@@ -221,19 +211,6 @@ class AQSGDEnd(End):
         if visit.padded or self.measuring or not kinds or kinds.count(kinds[0]) < len(kinds):
             return None
         return kinds[0]
-
-    def get_spare_rows(self, form: Form) -> Rows:
-        """Return memory for the new references of a message of this form."""
-        spare = self._spare_rows
-        if spare is None or spare.form is not form:
-            rows = [self.ref_format.empty(form.width) for _ in range(form.shape[0])]
-            spare = self._spare_rows = Rows(form, rows)
-        return spare
-
-    def swap_references(self, held: Sequence[Reference], before: Rows, after: Rows) -> None:
-        """Give the references ``held`` the tensors ``after``, and reuse those ``before``."""
-        free = [reference.renew(row) for reference, row in zip(held, after.rows, strict=True)]
-        self._spare_rows = before if all(free) else None
 
     # What the backward link and checkpoints see.
 

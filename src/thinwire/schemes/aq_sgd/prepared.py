@@ -8,29 +8,19 @@ from __future__ import annotations
 
 import ctypes
 import dataclasses
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
-from torch import Tensor
 
+from thinwire.codecs import Codec
 from thinwire.codecs.reference_format import ReferenceFormat
 from thinwire.frame import Kind, Section, entry, state
-from thinwire.native import Bound, addresses
+from thinwire.native import Bound
 from thinwire.schemes.aq_sgd.config import is_measured, negligible_share
+from thinwire.schemes.aq_sgd.spares import Rows, Spares
 from thinwire.schemes.base import FastMessage, Form, keys_digest
+from thinwire.store.references import ReferenceStore
 from thinwire.utils.errors import NonFiniteError
-
-if TYPE_CHECKING:
-    from thinwire.schemes.aq_sgd.end import AQSGDEnd
-
-
-class Rows:
-    """A message's references and their addresses in memory."""
-
-    __slots__ = ("addresses", "form", "rows")
-
-    def __init__(self, form: Form, rows: list[Tensor]) -> None:
-        self.form, self.rows, self.addresses = form, rows, addresses(rows)
 
 
 @dataclasses.dataclass(slots=True)
@@ -51,11 +41,14 @@ class FastFormat:
 
     @classmethod
     def of(
-        cls, end: AQSGDEnd, kind: Kind, shape: tuple[int, ...], dtype: torch.dtype
+        cls,
+        coder: Codec,
+        ref_format: ReferenceFormat,
+        kind: Kind,
+        shape: tuple[int, ...],
+        dtype: torch.dtype,
     ) -> FastFormat | None:
         """Return the format, or None if the codec has no kernels for tensors of this form."""
-        coder = end.get_codec(kind)
-        ref_format = end.ref_format
         form = Form(kind, shape, dtype, coder.max_nbytes(shape, dtype, shape[0]))
         size = shape[0], form.width
         kernels = coder.bound(dtype, *size, ref_format.storage)
@@ -70,22 +63,26 @@ class FastFormat:
 
 
 class _FastVisit(FastMessage):
-    def __init__(self, format_: FastFormat, end: AQSGDEnd, keys: tuple[int, ...]) -> None:
-        versions = state(keys_digest(keys), end.references.versions(keys))
+    def __init__(
+        self, format_: FastFormat, store: ReferenceStore, spares: Spares, keys: tuple[int, ...]
+    ) -> None:
+        versions = state(keys_digest(keys), store.versions(keys))
         super().__init__(format_.form, format_.entry + versions)
-        self._format, self._end, self._keys = format_, end, keys
+        self._format, self._store, self._spares, self._keys = format_, store, spares, keys
 
 
 class FastChange(_FastVisit):
     """A message of changes, one for each row."""
 
-    def __init__(self, format_: FastFormat, end: AQSGDEnd, keys: tuple[int, ...]) -> None:
-        super().__init__(format_, end, keys)
-        self._held = end.references.held(keys)
-        self._before = Rows(format_.form, end.references.rows(keys))
+    def __init__(
+        self, format_: FastFormat, store: ReferenceStore, spares: Spares, keys: tuple[int, ...]
+    ) -> None:
+        super().__init__(format_, store, spares, keys)
+        self._held = store.held(keys)
+        self._before = Rows(format_.form, store.rows(keys))
 
     def encode(self, x: int, payload: Any) -> bool:
-        before, after = self._before, self._end.get_spare_rows(self.form)
+        before, after = self._before, self._spares.get_rows(self.form)
         energies = self._format.kernels.delta_encode(x, before.addresses, after.addresses, payload)
         if energies is None:
             return False
@@ -93,15 +90,15 @@ class FastChange(_FastVisit):
         for change, value in energies:
             if not is_measured(value) or not min_share * value < change <= value:
                 return False
-        self._end.swap_references(self._held, before, after)
+        self._spares.swap_references(self._held, before, after)
         return True
 
     def decode(self, payload: Any, y: int) -> bool:
-        before, after = self._before, self._end.get_spare_rows(self.form)
+        before, after = self._before, self._spares.get_rows(self.form)
         kernels = self._format.kernels
         if not kernels.delta_decode(payload, before.addresses, after.addresses, y):
             return False
-        self._end.swap_references(self._held, before, after)
+        self._spares.swap_references(self._held, before, after)
         return True
 
 
@@ -120,7 +117,8 @@ class FastFirst(_FastVisit):
         if fmt.stores_payload:
             copy = torch.empty(self.form.nbytes, dtype=torch.uint8)
             ctypes.memmove(copy.data_ptr(), payload, self.form.nbytes)
-            self._end.store_references(self._keys, fmt.ref_format.split(copy, sizes), sizes)
+            references = fmt.ref_format.split(copy, sizes)
+            self._spares.store_references(self._store, self._keys, references, sizes)
             return True
         value = torch.empty((len(self._keys), self.form.width), dtype=torch.float32)
         if not fmt.fp32_kernels.decode(payload, value.data_ptr()):
@@ -129,7 +127,7 @@ class FastFirst(_FastVisit):
             references = fmt.ref_format.keep(value, None)
         except NonFiniteError:
             return False
-        self._end.store_references(self._keys, references, sizes)
+        self._spares.store_references(self._store, self._keys, references, sizes)
         return True
 
 

@@ -20,7 +20,7 @@ from thinwire.native.expected import PredictedStep, takes
 from thinwire.schemes.aq_sgd import harm, outliers
 from thinwire.schemes.aq_sgd.config import CHANGES, is_measured
 from thinwire.schemes.aq_sgd.end import AQSGDEnd
-from thinwire.schemes.aq_sgd.prepared import Rows
+from thinwire.schemes.aq_sgd.spares import Rows
 from thinwire.schemes.base import FastMessage, Form, Visit, keys_digest
 from thinwire.schemes.prediction import Expectations, Prediction, RowGroup, form_of
 from thinwire.schemes.prediction.outliers import count_ordinary
@@ -178,7 +178,7 @@ class FastPredicted(FastMessage):
             y = observed if as_it_is else torch.empty((rows, width), dtype=torch.float32)
         after = None
         if change:
-            after = end.get_spare_rows(self.form)
+            after = end.spares.get_rows(self.form)
         elif end.store is not None:
             after = Rows(self.form, [end.ref_format.empty(width) for _ in range(rows)])
         return _Buffers(prediction, y, after, observed, follows)
@@ -189,9 +189,11 @@ class FastPredicted(FastMessage):
         rows, width = self.form.shape[0], self.form.width
         if self._change:
             assert buffers.after is not None
-            end.swap_references(self._held, self._before, buffers.after)
+            end.spares.swap_references(self._held, self._before, buffers.after)
         elif buffers.after is not None:
-            end.store_references(self._keys, buffers.after.rows, [width] * rows)
+            end.spares.store_references(
+                end.references, self._keys, buffers.after.rows, [width] * rows
+            )
         elif end.keeps:
             self._sent_values[group.microbatch] = buffers.y
         learned.noted(group, buffers.prediction, buffers.observed, self._change)

@@ -185,7 +185,7 @@ class _WeightedEnd(PredictingEnd):
 
     def _allocate_reference(self, length: int) -> Tensor:
         numel = self.ref_format.numel(length)
-        spare = self.spare_references.get(numel)
+        spare = self.spares.by_length.get(numel)
         if spare and spare[-1].is_cpu:
             return spare.pop()
         return torch.empty(numel, dtype=self.ref_format.dtype)
@@ -222,8 +222,8 @@ class _WeightedEnd(PredictingEnd):
         if references:
             keys = keys_at(self.get_keys(visit), list(references))
             lengths = [visit.lengths[row] for row in references]
-            self.spare_references.clear()  # Rows of ever new lengths would pile up.
-            self.store_references(keys, list(references.values()), lengths)
+            self.spares.by_length.clear()  # Rows of ever new lengths would pile up.
+            self.spares.store_references(self.references, keys, list(references.values()), lengths)
         if self.keeps:
             assert outputs.values is not None
             self.sent_values[tokens.microbatch] = outputs.values.view(len(tokens.kinds), -1)
