@@ -11,6 +11,7 @@ from tests.native.kernel_cases import needs_library
 from tests.pipeline.test_link import Wire
 from thinwire.codecs import codec
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
+from thinwire.codecs.stored_rows import StoredRows
 from thinwire.counters import Timers
 from thinwire.frame import Direction, Place
 from thinwire.native import delta_reference, kernels, library, weighting
@@ -167,7 +168,7 @@ def test_a_codec_that_overrides_the_public_step_is_called_and_can_call_its_base(
             return super().decode_change(*arguments)
 
     own = Own(**vars(codec("bf16")))
-    stored = changes.StoredRows([torch.ones(4)], [torch.empty(4)], REFERENCE_FORMATS["fp32"])
+    stored = StoredRows([torch.ones(4)], [torch.empty(4)], REFERENCE_FORMATS["fp32"])
     q = RowQuantizer(own, (1, 4), None)
     payload, _ = changes.send_changes(torch.full((1, 4), 3.0), stored, q)
     y = torch.empty(1, 4)

@@ -13,11 +13,13 @@ import math
 import operator
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import torch
 from torch import Tensor
 
+from thinwire.codecs.finite import all_finite
+from thinwire.codecs.stored_rows import RowFormat
 from thinwire.codecs.valid import row_major
 from thinwire.native import Bound, delta_reference
 from thinwire.native.delta_reference import StorageFormat
@@ -25,9 +27,6 @@ from thinwire.utils import devices
 from thinwire.utils.errors import NonFiniteError
 from thinwire.utils.internal import Internal, internal
 from thinwire.utils.spec import Named
-
-if TYPE_CHECKING:
-    from thinwire.codecs.reference_format import ReferenceFormat
 
 Lengths = Sequence[int] | Tensor
 #: Tensors of other devices are coded on the host: MPS lacks float64, and flushes subnormal numbers.
@@ -366,7 +365,7 @@ class Codec(Named):
         seed: int | Tensor,
         before: Sequence[Tensor],
         after: Sequence[Tensor],
-        ref_format: ReferenceFormat,
+        ref_format: RowFormat,
         out: Tensor | None = None,
     ) -> tuple[Tensor, list[tuple[float, float]]]:
         """Encode the difference between rows and their references, and update the references.
@@ -408,7 +407,7 @@ class Codec(Named):
         lengths: Lengths | None,
         before: Sequence[Tensor],
         after: Sequence[Tensor],
-        ref_format: ReferenceFormat,
+        ref_format: RowFormat,
         y: Tensor,
     ) -> None:
         """Add a payload of ``encode_change`` to the references, on the receiver's side.
@@ -533,6 +532,17 @@ def _spread(values: Tensor, target: Tensor, parts: Sequence[slice]) -> None:
     pieces = values.split([part.stop - part.start for part in parts])
     for part, piece in zip(parts, pieces, strict=True):
         target[part] = piece
+
+
+def check_finite(x: Tensor, coder: object, lengths: Sequence[int] | None) -> None:
+    """Raise NonFiniteError unless all values of ``x`` [rows, …] that are sent are finite.
+
+    ``raw`` itself would accept any.
+    """
+    rows = x.reshape(x.shape[0], -1) if x.dim() else x.reshape(1, 1)
+    valid = [rows] if lengths is None else [r[:n] for r, n in zip(rows, lengths, strict=True)]
+    if not all(all_finite(part) for part in valid):
+        raise unfit_value(x, coder, lengths, len(rows))
 
 
 def unfit_value(

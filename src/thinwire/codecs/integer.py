@@ -19,7 +19,7 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -27,13 +27,11 @@ from torch import Tensor
 from thinwire import native
 from thinwire.codecs import zstd
 from thinwire.codecs.base import Codec, Lengths, row_seeds, row_sizes, unfit_value
+from thinwire.codecs.stored_rows import RowFormat
 from thinwire.native import planes
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import register
-
-if TYPE_CHECKING:
-    from thinwire.codecs.reference_format import ReferenceFormat
 
 _MIN_GROUP = 8
 _MAX_GROUP = 1 << 20
@@ -253,7 +251,7 @@ class Integer(Codec):
         seed: int | Tensor,
         before: Sequence[Tensor],
         after: Sequence[Tensor],
-        ref_format: ReferenceFormat,
+        ref_format: RowFormat,
         out: Tensor | None = None,
     ) -> tuple[Tensor, list[tuple[float, float]]]:
         is_contiguous = out is None or out.is_contiguous()
@@ -285,7 +283,7 @@ class Integer(Codec):
         lengths: Lengths | None,
         before: Sequence[Tensor],
         after: Sequence[Tensor],
-        ref_format: ReferenceFormat,
+        ref_format: RowFormat,
         y: Tensor,
     ) -> None:
         kernels = native.kernels_for(y, self.format) if self.fixed_size else None

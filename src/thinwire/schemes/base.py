@@ -22,8 +22,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire.codecs import Codec, codec
-from thinwire.codecs.base import unfit_value
-from thinwire.codecs.finite import all_finite
+from thinwire.codecs.base import check_finite
 from thinwire.codecs.topk import TopK
 from thinwire.frame import Kind, Section
 from thinwire.native.delta_reference import StorageFormat
@@ -73,17 +72,6 @@ class Visit(NamedTuple):
 
 RAW = codec("raw")
 _CACHED_SHAPES = 32
-
-
-def check_finite(x: Tensor, coder: object, lengths: Sequence[int] | None) -> None:
-    """Raise NonFiniteError unless all values of ``x`` [rows, …] that are sent are finite.
-
-    ``raw`` itself would accept any.
-    """
-    rows = x.reshape(x.shape[0], -1) if x.dim() else x.reshape(1, 1)
-    valid = [rows] if lengths is None else [r[:n] for r, n in zip(rows, lengths, strict=True)]
-    if not all(all_finite(part) for part in valid):
-        raise unfit_value(x, coder, lengths, len(rows))
 
 
 def limit_cache(cache: dict[Any, Any]) -> None:

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs import Codec
-from thinwire.codecs.base import saturated
+from thinwire.codecs.base import check_finite, saturated
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.codecs.topk import TopK
 from thinwire.frame import Kind, Section
@@ -35,7 +35,6 @@ from thinwire.schemes.base import (
     Scheme,
     Sender,
     Visit,
-    check_finite,
     check_standalone,
     expect_sections,
 )

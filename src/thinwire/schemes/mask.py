@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from thinwire.codecs.base import within
+from thinwire.codecs.base import check_finite, within
 from thinwire.codecs.topk import TopK
 from thinwire.frame import Kind, Section
 from thinwire.schemes.base import (
@@ -24,7 +24,6 @@ from thinwire.schemes.base import (
     Scheme,
     Sender,
     Visit,
-    check_finite,
     expect_sections,
 )
 from thinwire.schemes.rows import to_rows

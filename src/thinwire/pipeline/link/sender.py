@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from thinwire import frame, native
+from thinwire.codecs.base import check_finite
 from thinwire.counters import Tally, add_gains
 from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Message, TransportError
@@ -31,7 +32,7 @@ from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
 from thinwire.pipeline.tensors import has_masked_ends, has_masked_values, is_mask
 from thinwire.schemes import FastMessage, Scheme, Value, Visit
-from thinwire.schemes.base import RAW, check_finite
+from thinwire.schemes.base import RAW
 from thinwire.schemes.mask import MaskEnd
 from thinwire.utils import devices
 from thinwire.utils.errors import NonFiniteError, get_reason

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from thinwire.codecs.base import Codec, row_sizes, saturated
+from thinwire.codecs.base import Codec, check_finite, row_sizes, saturated
 from thinwire.codecs.finite import all_finite
-from thinwire.codecs.reference_format import ReferenceFormat
+from thinwire.codecs.stored_rows import StoredRows
 from thinwire.schemes.aq_sgd import algorithm
-from thinwire.schemes.base import RAW, check_finite
+from thinwire.schemes.base import RAW
 from thinwire.utils.errors import NonFiniteError
 
 #: The sums of squares of each row's change, and of its value.
@@ -51,19 +49,6 @@ class _ChangeQuantizer(RowQuantizer):
     def decode(self, payload: Tensor) -> Tensor:
         out = self._change
         return self.codec.decode(payload, self.shape, out.dtype, len(out), self.lengths, out)
-
-
-class StoredRows(NamedTuple):
-    """The m of the algorithm: references ``before`` in ``ref_format``, and memory for ``after``."""
-
-    before: Sequence[Tensor]
-    after: Sequence[Tensor]
-    ref_format: ReferenceFormat
-
-    def write(self, m: Tensor, lengths: list[int] | None) -> None:
-        """Convert the new references ``m`` float32 [rows, n] into ``after``."""
-        for target, row in zip(self.after, self.ref_format.keep(m, lengths), strict=True):
-            target.copy_(row)
 
 
 def send_changes(x: Tensor, stored: StoredRows, q: RowQuantizer) -> tuple[Tensor, Energies]:

@@ -23,12 +23,12 @@ from torch import Tensor
 
 from thinwire.codecs.base import saturated
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
+from thinwire.codecs.stored_rows import StoredRows
 from thinwire.frame import Kind, Section
 from thinwire.schemes.aq_sgd import algorithm, harm
 from thinwire.schemes.aq_sgd.changes import (
     Energies,
     RowQuantizer,
-    StoredRows,
     receive_changes,
     send_changes,
 )
