@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import dataclasses
 from unittest import mock
 
 import pytest
@@ -10,6 +11,7 @@ import torch
 from tests.native.kernel_cases import needs_library
 from tests.pipeline.test_link import Wire
 from thinwire.codecs import codec
+from thinwire.codecs.base import RowQuantizer
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.codecs.stored_rows import StoredRows
 from thinwire.counters import Timers
@@ -19,7 +21,6 @@ from thinwire.pipeline.link import LinkReceiver, LinkSender, Names
 from thinwire.pipeline.link.boundary import Boundary, MicroBatch, StepPlan
 from thinwire.schemes import scheme
 from thinwire.schemes.aq_sgd import algorithm, changes
-from thinwire.schemes.aq_sgd.changes import RowQuantizer
 from thinwire.schemes.aq_sgd.prepared import FastChange, FastFirst
 from thinwire.schemes.aq_sgd.prepared_prediction import FastPredicted
 
@@ -155,10 +156,27 @@ def test_the_twin_that_gpu_kernels_are_held_to_has_the_bits_of_the_algorithm():
     assert torch.equal(m, twin)
 
 
-def test_a_codec_that_overrides_the_public_step_is_called_and_can_call_its_base():
+@pytest.mark.parametrize("name", ["raw", "bf16", "int4", "int4:zstd", "topk:0.1"])
+def test_the_public_step_of_a_codec_has_the_bits_of_the_algorithm(name):
+    coder, fp32 = codec(name), REFERENCE_FORMATS["fp32"]
+    a, m = torch.randn(2, 3, 300, generator=torch.Generator().manual_seed(0))
+    sent, received, y = torch.empty(3, 3, 300)
+    with library.forced("eager"):
+        payload, _ = coder.encode_change(a, None, 0, list(m), list(sent), fp32)
+        coder.decode_change(payload, None, list(m), list(received), fp32, y)
+    q = RowQuantizer(coder, a.shape, None)
+    expected_payload, expected_m = algorithm.send(a, m.clone(), q)
+    assert torch.equal(payload, expected_payload)
+    assert torch.equal(sent, expected_m)
+    assert torch.equal(received, algorithm.receive(payload, m.clone(), q))
+    assert torch.equal(y, received)
+
+
+@pytest.mark.parametrize("name", ["bf16", "int4"])
+def test_a_codec_that_overrides_the_public_step_is_called_and_can_call_its_base(name):
     calls = []
 
-    class Own(type(codec("bf16"))):
+    class Own(type(codec(name))):
         def encode_change(self, *arguments):
             calls.append("encode")
             return super().encode_change(*arguments)
@@ -167,12 +185,12 @@ def test_a_codec_that_overrides_the_public_step_is_called_and_can_call_its_base(
             calls.append("decode")
             return super().decode_change(*arguments)
 
-    own = Own(**vars(codec("bf16")))
+    own = Own(**dataclasses.asdict(codec(name)))
     stored = StoredRows([torch.ones(4)], [torch.empty(4)], REFERENCE_FORMATS["fp32"])
     q = RowQuantizer(own, (1, 4), None)
     payload, _ = changes.send_changes(torch.full((1, 4), 3.0), stored, q)
     y = torch.empty(1, 4)
     changes.receive_changes(payload, stored, q, y)
     assert calls == ["encode", "decode"]
-    assert payload.view(torch.bfloat16).tolist() == [2.0] * 4
+    assert q.decode(payload).tolist() == [[2.0] * 4]
     assert y.tolist() == [[3.0] * 4]

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs.finite import all_finite
-from thinwire.codecs.stored_rows import RowFormat
+from thinwire.codecs.stored_rows import RowFormat, StoredRows
 from thinwire.codecs.valid import row_major
 from thinwire.native import Bound, delta_reference
 from thinwire.native.delta_reference import StorageFormat
@@ -29,6 +29,8 @@ from thinwire.utils.internal import Internal, internal
 from thinwire.utils.spec import Named
 
 Lengths = Sequence[int] | Tensor
+#: The sums of squares of each row's change, and of its value.
+Energies = list[tuple[float, float]]
 #: Tensors of other devices are coded on the host: MPS lacks float64, and flushes subnormal numbers.
 _CODED_IN_PLACE = ("cpu", "cuda", "meta")
 
@@ -96,6 +98,12 @@ class Codec(Named):
     @property
     def keeps_non_finite(self) -> bool:
         """Whether NaN and infinity are encoded instead of raising ``NonFiniteError``."""
+        return False
+
+    @property
+    @internal
+    def is_raw(self) -> bool:
+        """Whether this is the codec ``raw``, which copies values without looking at them."""
         return False
 
     @property
@@ -391,10 +399,15 @@ class Codec(Named):
             NonFiniteError: If a difference cannot be encoded or a new reference cannot be stored.
                 ``after`` is then undefined.
         """
-        from thinwire.schemes.aq_sgd import changes  # The algorithm stands in a higher layer.
+        q = RowQuantizer(self, x.shape, row_sizes(lengths, *x.shape), seed, out)
+        return send_rows(x, StoredRows(before, after, ref_format), q, _send_change)
 
-        q = changes.RowQuantizer(self, x.shape, row_sizes(lengths, *x.shape), seed, out)
-        return changes.send_unfused(x, changes.StoredRows(before, after, ref_format), q)
+    @internal
+    def encode_fused(
+        self, x: Tensor, stored: StoredRows, q: RowQuantizer
+    ) -> tuple[Tensor, Energies] | None:
+        """Do ``encode_change`` in one kernel, or return None if no kernel applies."""
+        return None
 
     @internal
     def row_energies(self, x: Tensor) -> list[float]:
@@ -425,10 +438,13 @@ class Codec(Named):
         Raises:
             ValueError: If the payload is invalid. ``after`` and ``y`` are then undefined.
         """
-        from thinwire.schemes.aq_sgd import changes
+        q = RowQuantizer(self, y.shape, row_sizes(lengths, *y.shape))
+        receive_rows(payload, StoredRows(before, after, ref_format), q, y, _receive_change)
 
-        q = changes.RowQuantizer(self, y.shape, row_sizes(lengths, *y.shape))
-        changes.receive_unfused(payload, changes.StoredRows(before, after, ref_format), q, y)
+    @internal
+    def decode_fused(self, payload: Tensor, stored: StoredRows, q: RowQuantizer, y: Tensor) -> bool:
+        """Do ``decode_change`` in one kernel, or return False if no kernel applies."""
+        return False
 
     def bound(
         self, dtype: torch.dtype, rows: int, n: int, how: StorageFormat = torch.float32
@@ -520,6 +536,95 @@ class Codec(Named):
             row, place = row + length, place + nbytes
         for size in sorted(by_size):
             yield size, *by_size[size]
+
+
+@dataclasses.dataclass
+class RowQuantizer:
+    """A codec as the Q of AQ-SGD, for rows [rows, n]; see ``Codec.encode``."""
+
+    codec: Codec
+    shape: tuple[int, ...]
+    lengths: list[int] | None
+    seeds: Tensor | int = 0
+    out: Tensor | None = None
+
+    def encode(self, values: Tensor) -> Tensor:
+        if self.codec.is_raw:
+            check_finite(values, self.codec, self.lengths)
+        return self.codec.encode(values, self.shape[0], self.lengths, self.seeds, self.out)
+
+    def decode(self, payload: Tensor) -> Tensor:
+        return self.codec.decode(payload, self.shape, torch.float32, self.shape[0], self.lengths)
+
+
+class _ChangeQuantizer(RowQuantizer):
+    """Also measures the change that it encodes, and decodes into its memory, which saves time."""
+
+    def encode(self, values: Tensor) -> Tensor:
+        payload = super().encode(values)
+        self.energies = self.codec.row_energies(values)
+        self._change = values
+        return payload
+
+    def decode(self, payload: Tensor) -> Tensor:
+        out = self._change
+        return self.codec.decode(payload, self.shape, out.dtype, len(out), self.lengths, out)
+
+
+def send_rows(
+    x: Tensor,
+    stored: StoredRows,
+    q: RowQuantizer,
+    send: Callable[[Tensor, Tensor, RowQuantizer], tuple[Tensor, Tensor]],
+) -> tuple[Tensor, Energies]:
+    """Do ``encode_change`` with the codec's fused kernel, or else with the step ``send``."""
+    fused = q.codec.encode_fused(x, stored, q)
+    if fused is not None:
+        return fused
+    lengths = row_sizes(q.lengths, *x.shape)
+    a = x.detach().to(torch.float32, copy=lengths is not None)
+    for row, length in enumerate(lengths or ()):
+        a[row, length:] = 0
+    m = stored.ref_format.read(stored.before, lengths, x.shape[1])
+    q = _ChangeQuantizer(**vars(q))
+    payload, m = send(a, m, q)
+    energies = list(zip(q.energies, q.codec.row_energies(a), strict=True))
+    if not all_finite(m):
+        raise NonFiniteError("a reference would exceed float32")
+    stored.write(m, lengths)
+    return payload, energies
+
+
+def receive_rows(
+    payload: Tensor,
+    stored: StoredRows,
+    q: RowQuantizer,
+    y: Tensor,
+    receive: Callable[[Tensor, Tensor, RowQuantizer], Tensor],
+) -> None:
+    """Do ``decode_change`` with the codec's fused kernel, or else with the step ``receive``."""
+    if q.codec.decode_fused(payload, stored, q, y):
+        return
+    lengths = row_sizes(q.lengths, *y.shape)
+    m = stored.ref_format.read(stored.before, lengths, y.shape[1])
+    m = receive(payload, m, q)
+    if not all_finite(m):
+        raise ValueError(f"codec {q.codec}: the payload takes a reference beyond float32")
+    stored.write(m, lengths)
+    y.copy_(saturated(m, y.dtype))
+
+
+def _send_change(a: Tensor, m: Tensor, q: RowQuantizer) -> tuple[Tensor, Tensor]:
+    """Do the sender's step for ``encode_change``. Links run ``schemes/aq_sgd/algorithm.py``."""
+    payload = q.encode(a - m)
+    m += q.decode(payload)
+    return payload, m
+
+
+def _receive_change(payload: Tensor, m: Tensor, q: RowQuantizer) -> Tensor:
+    """Do the receiver's step for ``decode_change``."""
+    m += q.decode(payload)
+    return m
 
 
 def _concat(x: Tensor, parts: Sequence[slice]) -> Tensor:

@@ -26,8 +26,15 @@ from torch import Tensor
 
 from thinwire import native
 from thinwire.codecs import zstd
-from thinwire.codecs.base import Codec, Lengths, row_seeds, row_sizes, unfit_value
-from thinwire.codecs.stored_rows import RowFormat
+from thinwire.codecs.base import (
+    Codec,
+    Energies,
+    RowQuantizer,
+    row_seeds,
+    row_sizes,
+    unfit_value,
+)
+from thinwire.codecs.stored_rows import StoredRows
 from thinwire.native import planes
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.utils.errors import SpecError
@@ -244,54 +251,38 @@ class Integer(Codec):
             offset += rows * width
         return views
 
-    def encode_change(
-        self,
-        x: Tensor,
-        lengths: Lengths | None,
-        seed: int | Tensor,
-        before: Sequence[Tensor],
-        after: Sequence[Tensor],
-        ref_format: RowFormat,
-        out: Tensor | None = None,
-    ) -> tuple[Tensor, list[tuple[float, float]]]:
-        is_contiguous = out is None or out.is_contiguous()
+    def encode_fused(
+        self, x: Tensor, stored: StoredRows, q: RowQuantizer
+    ) -> tuple[Tensor, Energies] | None:
+        is_contiguous = q.out is None or q.out.is_contiguous()
         kernels = native.kernels_for(x, self.format) if self.fixed_size and is_contiguous else None
         if kernels is None:
-            return super().encode_change(x, lengths, seed, before, after, ref_format, out)
+            return None
         rows, n = x.shape
-        sizes = row_sizes(lengths, rows, n)
-        payload = self.payload_buffer(x, sizes, out)
+        sizes = row_sizes(q.lengths, rows, n)
+        payload = self.payload_buffer(x, sizes, q.out)
         energies = torch.empty((rows, 2), dtype=torch.float32)
         bad_index = kernels.delta_encode(
             x.detach(),
             sizes,
             self.format,
-            row_seeds(seed, rows, x.device),
+            row_seeds(q.seeds, rows, x.device),
             payload,
-            before,
-            after,
-            ref_format.storage,
+            stored.before,
+            stored.after,
+            stored.ref_format.storage,
             energies,
         )
         if bad_index >= 0:
-            raise unfit_value(x, self, lengths, rows, -1 - bad_index)
+            raise unfit_value(x, self, q.lengths, rows, -1 - bad_index)
         return payload, [(change, value) for change, value in energies.tolist()]
 
-    def decode_change(
-        self,
-        payload: Tensor,
-        lengths: Lengths | None,
-        before: Sequence[Tensor],
-        after: Sequence[Tensor],
-        ref_format: RowFormat,
-        y: Tensor,
-    ) -> None:
+    def decode_fused(self, payload: Tensor, stored: StoredRows, q: RowQuantizer, y: Tensor) -> bool:
         kernels = native.kernels_for(y, self.format) if self.fixed_size else None
         if kernels is None:
-            super().decode_change(payload, lengths, before, after, ref_format, y)
-            return
+            return False
         rows, n = y.shape
-        sizes = row_sizes(lengths, rows, n)
+        sizes = row_sizes(q.lengths, rows, n)
         total = self.total_nbytes(rows, n, sizes, y.dtype)
         self.check_payload_size(payload, y.shape, total, total)
         if not kernels.delta_decode(
@@ -299,12 +290,13 @@ class Integer(Codec):
             (rows, n),
             sizes,
             self.format,
-            before,
-            after,
-            ref_format.storage,
+            stored.before,
+            stored.after,
+            stored.ref_format.storage,
             y,
         ):
             raise ValueError(f"codec {self}: the payload holds {self.invalid_reason}")
+        return True
 
     def bound(
         self, dtype: torch.dtype, rows: int, n: int, how: StorageFormat = torch.float32

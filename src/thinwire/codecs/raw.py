@@ -21,6 +21,10 @@ class Raw(Codec):
 
     keeps_non_finite = True
 
+    @property
+    def is_raw(self) -> bool:
+        return self == Raw()
+
     def of_spec(self) -> Codec:
         return BytePlanes(Raw()) if self.zstd else self
 

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs import Codec
+from thinwire.codecs.base import Energies, RowQuantizer
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.codecs.stored_rows import StoredRows
 from thinwire.frame import Kind
 from thinwire.native.delta_reference import StorageFormat
-from thinwire.schemes.aq_sgd.changes import Energies, RowQuantizer
 from thinwire.schemes.aq_sgd.config import CHANGES, KIND_OF, KINDS, AQSGDConfig
 from thinwire.schemes.aq_sgd.prepared import FAST_MESSAGES, FastFormat
 from thinwire.schemes.aq_sgd.spares import Spares

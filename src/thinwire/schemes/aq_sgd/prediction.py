@@ -21,17 +21,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from thinwire.codecs.base import saturated
+from thinwire.codecs.base import Energies, RowQuantizer, saturated
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.codecs.stored_rows import StoredRows
 from thinwire.frame import Kind, Section
 from thinwire.schemes.aq_sgd import algorithm, harm
-from thinwire.schemes.aq_sgd.changes import (
-    Energies,
-    RowQuantizer,
-    receive_changes,
-    send_changes,
-)
+from thinwire.schemes.aq_sgd.changes import receive_changes, send_changes
 from thinwire.schemes.aq_sgd.config import CHANGES, KINDS, AQSGDConfig
 from thinwire.schemes.aq_sgd.end import AQSGDEnd, CodedRows
 from thinwire.schemes.aq_sgd.outliers import Outliers

@@ -7,10 +7,10 @@ import math
 import torch
 from torch import Tensor
 
-from thinwire.codecs.base import saturated
+from thinwire.codecs.base import RowQuantizer, saturated
 from thinwire.frame import Kind, Section
 from thinwire.schemes.aq_sgd import algorithm
-from thinwire.schemes.aq_sgd.changes import RowQuantizer, receive_changes
+from thinwire.schemes.aq_sgd.changes import receive_changes
 from thinwire.schemes.aq_sgd.config import CHANGES, KINDS
 from thinwire.schemes.aq_sgd.end import AQSGDEnd, CodedRows
 from thinwire.schemes.base import Receiver, Visit, expect_sections

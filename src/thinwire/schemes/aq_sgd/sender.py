@@ -11,10 +11,10 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from thinwire.codecs.base import Codec, unfit_value
+from thinwire.codecs.base import Codec, RowQuantizer, unfit_value
 from thinwire.frame import Kind, Section
 from thinwire.schemes.aq_sgd import algorithm
-from thinwire.schemes.aq_sgd.changes import RowQuantizer, send_changes
+from thinwire.schemes.aq_sgd.changes import send_changes
 from thinwire.schemes.aq_sgd.config import CHANGES, is_measured, negligible_share
 from thinwire.schemes.aq_sgd.end import AQSGDEnd, CodedRows
 from thinwire.schemes.base import Sender, Visit
