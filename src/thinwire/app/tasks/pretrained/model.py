@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-import inspect
 import itertools
 import sys
 from collections.abc import Mapping, Sequence
@@ -26,7 +25,6 @@ from thinwire.app.config.config import (
 from thinwire.app.runs.stored_settings import is_kept
 from thinwire.app.tasks import cuts
 from thinwire.app.tasks.base import (
-    SHARED_MODELS,
     ActivationBytes,
     MicrobatchSpec,
     Model,
@@ -35,18 +33,15 @@ from thinwire.app.tasks.base import (
     is_averaging_weights,
     list_stages,
 )
-from thinwire.app.tasks.pretrained.adapters import add_adapters
+from thinwire.app.tasks.pretrained.adapted_module import get_module
 from thinwire.app.tasks.pretrained.estimates import footprint
 from thinwire.app.tasks.pretrained.estimates.weight_sizes import WeightSizes
 from thinwire.app.tasks.pretrained.flattening import choose_flattening, describe_obstacle
 from thinwire.app.tasks.pretrained.meta_model import (
-    build_meta_model,
-    drop_towers,
-    untie_head,
     wrap_model_errors,
 )
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
-from thinwire.models import find_adapter, split, token_rows
+from thinwire.models import find_adapter, split
 from thinwire.models.counting.blocks import BlockCounter, Correction
 from thinwire.models.cutting import Balance, get_base
 from thinwire.models.files import Files
@@ -76,47 +71,12 @@ def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
     return form, config.model.quantizes_experts, config.has_bf16_vocab
 
 
-def _has_checkpointing(config: Config) -> bool:
-    return bool(config.train.recompute or config.train.offload or config.train.recompute_above)
-
-
-def _checkpoint_activations(model: Any, config: Config) -> None:
-    """Keep only the inputs of blocks for the backward pass, in RAM if the run asks for that."""
-    enable = getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)
-    if not config.train.offload or devices.kind_of(config.device) in ("cpu", "mps"):
-        enable()  # these compute in RAM
-    elif "offload" in inspect.signature(enable).parameters:
-        enable(offload=True)
-    else:
-        raise ConfigError("--train.offload needs a newer transformers; pip install -U transformers")
-
-
-def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
-    """Return the result of ``add_adapters``, with leaner layers and the rows of ``lora.tokens``."""
-    peft_model, lora = add_adapters(model, config, adds_new_layers), config.lora
-    if lora.rank is not None:
-        from thinwire.models.lora import cast_small_matrices, keep_masters  # which needs PEFT
-
-        cast_small_matrices(model)
-        keep_masters(model)
-    with blame(f"--lora.tokens {lora.tokens}", ValueError):
-        if lora.tokens is not None:
-            token_rows.add(model, lora.token_ids, with_embedding=not config.train.frozen)
-    return peft_model
-
-
 def _splits_per_layer_embeddings(config: Config) -> bool:
     """Return whether the stages of a run hold the per-layer embeddings of their own blocks."""
     # Without adapters, a checkpoint has the whole table under one name.
     is_possible = config.lora.rank is not None and config.num_stages > 1
     # Stages repeat the layers beside the table, whose adapters would diverge in local steps.
     return is_possible and not is_averaging_weights(config)
-
-
-def _add_neftune_noise(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
-    """Add NEFTune's uniform noise (arXiv 2310.05914), whose norm does not depend on the shape."""
-    bound = alpha / x[0].numel() ** 0.5
-    return x + torch.empty_like(x).uniform_(-bound, bound) if embedding.training else x
 
 
 class Pretrained(Model):
@@ -130,13 +90,7 @@ class Pretrained(Model):
         self, config: Config, context: int, classes: Sequence[str], trains: bool = True
     ) -> None:
         self.config, self.context, self.classes = config, context, classes
-        shared = SHARED_MODELS.get({})
-        # Activation checkpointing changes a plan only by giving gradients to frozen first blocks.
-        may_freeze = bool(config.train.frozen) or config.lora.targets != "all-linear"
-        key = config.model, config.lora, may_freeze and _has_checkpointing(config)
-        if key not in shared:
-            shared[key] = self._build_module(trains)
-        self.module, self.towers = shared[key]
+        self.module, self.towers = get_module(config, classes, self.example_input(), trains)
         #: The model of transformers, which PEFT's ``module`` wraps.
         self.base: Any = get_base(self.module)
         adapter = find_adapter(self.base)
@@ -174,23 +128,6 @@ class Pretrained(Model):
             for name, t in stage.named_tensors().items()
             if isinstance(t, nn.Parameter)
         }
-
-    def _build_module(self, trains: bool) -> tuple[Any, list[str]]:
-        """Return the whole model with its adapters, and its towers, which no stage has."""
-        config = self.config
-        model = build_meta_model(config, self.classes, self.example_input())
-        untie_head(model, config)
-        _, towers = drop_towers(model)
-        for name in towers:
-            model.get_submodule(name).requires_grad_(False)
-        self._freeze_blocks(model)
-        if _has_checkpointing(config):
-            _checkpoint_activations(model, config)
-        if alpha := config.train.neftune_noise_alpha:
-            reader = model.get_encoder() if model.config.is_encoder_decoder else model
-            add_noise = functools.partial(_add_neftune_noise, alpha)
-            reader.get_input_embeddings().register_forward_hook(add_noise)
-        return _prepare_lora(model, config, adds_new_layers=trains), towers
 
     def _check_ties(self) -> None:
         """Refuse local steps if a weight that is trained has copies on several ranks."""
@@ -236,33 +173,6 @@ class Pretrained(Model):
                 "halp needs a loss that adds up over samples, which the load-balancing loss of a "
                 "mixture of experts does not; set --train.router-loss 0"
             )
-
-    def _freeze_blocks(self, model: Any) -> None:
-        """Freeze the first blocks and the layers before them."""
-        frozen, adapter = self.config.train.frozen, find_adapter(model)
-        if not frozen:
-            return
-        blocks = adapter.pieces(model)
-        if frozen > blocks:
-            raise ConfigError(
-                f"train.frozen is {frozen} but {self.config.model.path} has {blocks} blocks: "
-                f"nothing would be left to train; with {blocks} the head alone is trained"
-            )
-        if frozen == blocks and getattr(model.config, "tie_word_embeddings", False):
-            raise ConfigError(
-                f"train.frozen is {frozen}, all blocks of {self.config.model.path}, whose head is "
-                "its embedding, and frozen too: nothing would be left to train"
-            )
-        first = dict(adapter.part(model, 0, frozen).module.named_parameters())
-        if frozen < blocks:
-            rest = dict(adapter.part(model, frozen, blocks).module.named_parameters())
-        else:  # the head stands in the last piece
-            body = adapter.part(model, blocks - 1, blocks).module
-            inner = f"{getattr(adapter, 'layers', '')}."
-            rest = {n: p for n, p in body.named_parameters() if not n.startswith(inner)}
-        for name, parameter in first.items():
-            if name not in rest:
-                parameter.requires_grad_(False)
 
     @property
     def num_parameters(self) -> int:
