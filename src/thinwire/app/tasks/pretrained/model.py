@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-import itertools
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -22,8 +21,6 @@ from thinwire.app.config.config import (
     ConfigError,
     LoraConfig,
 )
-from thinwire.app.runs.stored_settings import is_kept
-from thinwire.app.tasks import cuts
 from thinwire.app.tasks.base import (
     ActivationBytes,
     MicrobatchSpec,
@@ -40,27 +37,24 @@ from thinwire.app.tasks.pretrained.flattening import choose_flattening, describe
 from thinwire.app.tasks.pretrained.meta_model import (
     wrap_model_errors,
 )
+from thinwire.app.tasks.pretrained.stage_cuts import add_router_loss, cut_stages
+from thinwire.app.tasks.pretrained.stage_loader import StageLoader
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
-from thinwire.models import find_adapter, split
+from thinwire.models import find_adapter
 from thinwire.models.counting.blocks import BlockCounter, Correction
-from thinwire.models.cutting import Balance, get_base
+from thinwire.models.cutting import get_base
 from thinwire.models.files import Files
 from thinwire.models.flattening.trial import Flattening
 from thinwire.models.holding import Holding, read_received
-from thinwire.models.loading import allocate, improvise, load_config, materialise
-from thinwire.models.narrow import is_stored_in_bf16
-from thinwire.models.shells import edit_copy, keep_only
+from thinwire.models.loading import improvise, materialise
+from thinwire.models.shells import keep_only
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.models.tables import (
-    find_offloadable,
     input_embedding_names,
-    keep_in_ram,
     only_looks_up,
-    table_weights,
 )
 from thinwire.models.tracing.watched import Watched
 from thinwire.utils import devices
-from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import Detail, counted
 from thinwire.utils.units import bytes_text
 
@@ -69,14 +63,6 @@ def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
     """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
     form = config.model.dtype if config.model.dtype in QUANTIZED else None
     return form, config.model.quantizes_experts, config.has_bf16_vocab
-
-
-def _splits_per_layer_embeddings(config: Config) -> bool:
-    """Return whether the stages of a run hold the per-layer embeddings of their own blocks."""
-    # Without adapters, a checkpoint has the whole table under one name.
-    is_possible = config.lora.rank is not None and config.num_stages > 1
-    # Stages repeat the layers beside the table, whose adapters would diverge in local steps.
-    return is_possible and not is_averaging_weights(config)
 
 
 class Pretrained(Model):
@@ -95,14 +81,10 @@ class Pretrained(Model):
         self.base: Any = get_base(self.module)
         adapter = find_adapter(self.base)
         self.freeze_adapted(self.base)
-        if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
-            adapter = adapter.split_per_layer_embeddings(self.base)
-        trained = edit_copy(self.base, dict.fromkeys(self.towers)) if self.towers else self.base
-        with blame("--pipeline.stages", ValueError):
-            balance = self._blocks_per_stage(config)
-            self.stages = split(trained, config.num_stages, balance, adapter=adapter)
+        self.stages = cut_stages(self.base, adapter, self.towers, config)
         self._embedding_names = input_embedding_names(self.base)
-        self._add_router_loss()
+        add_router_loss(self.stages, config)
+        self._loader = StageLoader(self.base, config, *quantization_args(config))
         # A model whose stages hand over anything else than values for each position is left alone.
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
         is_causal = KINDS[config.model.kind] == CAUSAL
@@ -150,29 +132,6 @@ class Pretrained(Model):
     def example_input(self) -> Tensor | None:
         """Return an input for finding the cuts, if the configuration does not give its shape."""
         return None
-
-    def _blocks_per_stage(self, config: Config) -> Balance:
-        """Return the number of blocks in each stage if cuts were named, or else ``"params"``."""
-        if config.pipeline.cuts is None:
-            return "params"
-        ends = cuts.stage_ends(config, find_adapter(self.base).pieces(self.base))
-        return [stop - first for first, stop in itertools.pairwise((0, *ends))]
-
-    def _add_router_loss(self) -> None:
-        """Add the load-balancing loss of a mixture of experts."""
-        config = self.config
-        if KINDS[config.model.kind] != CAUSAL:
-            return
-        try:
-            for stage in self.stages:
-                stage.balance_routers(config.train.router_loss)
-        except ValueError as error:
-            raise ConfigError(f"--train.router-loss: {error}; leave the setting out") from None
-        if self.stages[0].routers and config.train.optimizer.startswith("halp"):
-            raise ConfigError(
-                "halp needs a loss that adds up over samples, which the load-balancing loss of a "
-                "mixture of experts does not; set --train.router-loss 0"
-            )
 
     @property
     def num_parameters(self) -> int:
@@ -236,33 +195,14 @@ class Pretrained(Model):
         return self.build_stages_on(indices, torch.device("cpu"))
 
     def build_stages_on(self, indices: Sequence[int], device: torch.device) -> list[Any]:
-        """Load the stages tensor by tensor, so that the host never holds a whole one."""
         stages = [self.stages[index] for index in indices]
-        source = self.config.model.source
-        config = self.config
-        model = self.base
-        offloads = config.train.offload_embeddings and devices.has_own_memory(device.type)
-        with wrap_model_errors(source):
-            files = Files(source)
-            if is_kept(source) or (files.partial and not files.partial.names):
-                # The run's own weights are about to follow.
-                in_ram = find_offloadable(stages, table_weights(model)) if offloads else set()
-                allocate(stages)
-                for stage in stages:
-                    keep_in_ram(stage, in_ram)
-                    stage.to(device)
-                return stages
-            forms = *quantization_args(config), self._narrows_tables, offloads
-            materialise(stages, model, files, device, config.train.seed, *forms)
-        for stage in stages:
-            stage.train()
+        self._loader.load(stages, device)
         return stages
 
     def build_dummy_stage(self, index: int, device: torch.device) -> Any:
         stage: Any = self.stages[index]
         if device.type != "meta":
-            forms = *quantization_args(self.config), self._narrows_tables
-            stage = improvise(stage, self.base, device, *forms)
+            stage = improvise(stage, self.base, device, *self._loader.forms)
         return stage.train()
 
     def copy_for_length(self, positions: int) -> Pretrained:
@@ -287,13 +227,7 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _weight_sizes(self) -> WeightSizes:
-        return WeightSizes(self.base, self.config, self._narrows_tables)
-
-    @functools.cached_property
-    def _narrows_tables(self) -> bool:
-        """Whether all frozen tables of tokens are held in bfloat16, as they are stored."""
-        config = self.config
-        return config.has_bf16_vocab and is_stored_in_bf16(load_config(config.model.files))
+        return WeightSizes(self.base, self.config, self._loader.narrows_tables)
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         load = load._replace(positions=load.positions or self.context)
@@ -435,8 +369,7 @@ class Pretrained(Model):
     @functools.cached_property
     def holding(self) -> Holding:
         """The forms in which the run holds its tensors. The stages must not have been loaded."""
-        forms = *quantization_args(self.config), self._narrows_tables
-        return Holding(self.stages, self.base, *forms)
+        return Holding(self.stages, self.base, *self._loader.forms)
 
     @functools.cached_property
     def stored_weights(self) -> StoredWeights:
