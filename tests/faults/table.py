@@ -156,8 +156,8 @@ FAULTS = (
     Fault(
         name="An export of the base as it was held has the published base.",
         file="app/export/trained.py",
-        old="self._run.read_held_tensor(name, tensor)",
-        new="self._run.read_base_tensor(name, tensor)",
+        old="read_held_tensor(self._run, name, tensor)",
+        new="read_base_tensor(self._run, name, tensor)",
         test="tests/app/export/test_held_export.py::"
         "test_only_the_held_base_gives_the_logits_of_an_nf4_run",
     ),

@@ -15,6 +15,7 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.export.rounding import make_generator, round_trained
 from thinwire.app.runs.checkpoint.weights import check_all_used
 from thinwire.app.tasks.pretrained.adapters import block_prefix
+from thinwire.app.tasks.pretrained.base_tensors import read_base_tensor, read_held_tensor
 from thinwire.app.tasks.pretrained.meta_model import wrap_model_errors
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models import token_rows
@@ -208,7 +209,7 @@ class TrainedModel:
         for name, layer in self._token_layers.items():
             if layer.token_changes not in seen:
                 seen.add(layer.token_changes)
-                rows[name] = self._run.read_base_tensor(name, layer.weight)[layer.token_ids]
+                rows[name] = read_base_tensor(self._run, name, layer.weight)[layer.token_ids]
         return rows
 
     def _read_token_deltas(self, name: str) -> tuple[Tensor, Tensor]:
@@ -265,10 +266,10 @@ class TrainedModel:
         if saved_as is None and _LORA in name:  # PEFT also adapts the experts of frozen blocks.
             return torch.zeros(tensor.shape, dtype=tensor.dtype)
         if saved_as is None and self._as_held:
-            return _cast(self._run.read_held_tensor(name, tensor), tensor.dtype, widens, copies)
+            return _cast(read_held_tensor(self._run, name, tensor), tensor.dtype, widens, copies)
         if saved_as is None:  # A run in 16 bits has rounded its base too.
             dtype = torch.float32 if tensor.is_floating_point() else tensor.dtype
-            return _cast(self._run.read_base_tensor(name, tensor), dtype, widens, copies)
+            return _cast(read_base_tensor(self._run, name, tensor), dtype, widens, copies)
         value = self._weights.get(saved_as)
         if value is None or value.shape != tensor.shape:
             raise ConfigError(

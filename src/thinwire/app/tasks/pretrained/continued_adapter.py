@@ -20,6 +20,7 @@ from thinwire.app.runs.base_config import find_differing_entry
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.adapters import ADAPTER_FILE, PEFT_PREFIX, ROWS_SUFFIX
 from thinwire.app.tasks.pretrained.base_model import provenance
+from thinwire.app.tasks.pretrained.base_tensors import read_base_tensor
 from thinwire.app.tasks.pretrained.chats.probes import make_message
 from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length
 from thinwire.app.tasks.pretrained.hf_tokenizer import load_hf_tokenizer
@@ -136,7 +137,7 @@ def _pop_token_deltas(
         trainable = layer.token_ids.tolist()
         if not ids or not {*ids} <= {*trainable} or rows.shape != (len(ids), values.shape[1]):
             raise ValueError("its trainable tokens do not fit the model, or --lora.tokens")
-        before = model.read_base_tensor(f"{path}.weight", layer.weight)[ids]
+        before = read_base_tensor(model, f"{path}.weight", layer.weight)[ids]
         values[[trainable.index(token) for token in ids]] = rows.float() - before.float()
     return changes
 
@@ -192,4 +193,4 @@ def _is_unchanged(model: Pretrained, name: str, value: Tensor) -> bool:
     if ".lora_" in name:  # as in a vision tower that has seen no image
         return ".lora_A." in name or not value.any()
     # PEFT saves the whole matrix beside the adapter of an embedding.
-    return torch.equal(model.read_base_tensor(name, value).to(value.dtype), value)
+    return torch.equal(read_base_tensor(model, name, value).to(value.dtype), value)

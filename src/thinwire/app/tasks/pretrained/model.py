@@ -34,9 +34,6 @@ from thinwire.app.tasks.pretrained.adapted_module import get_module
 from thinwire.app.tasks.pretrained.estimates import footprint
 from thinwire.app.tasks.pretrained.estimates.weight_sizes import WeightSizes
 from thinwire.app.tasks.pretrained.flattening import choose_flattening, describe_obstacle
-from thinwire.app.tasks.pretrained.meta_model import (
-    wrap_model_errors,
-)
 from thinwire.app.tasks.pretrained.stage_cuts import add_router_loss, cut_stages
 from thinwire.app.tasks.pretrained.stage_loader import StageLoader
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
@@ -45,9 +42,8 @@ from thinwire.models.counting.blocks import BlockCounter, Correction
 from thinwire.models.cutting import get_base
 from thinwire.models.files import Files
 from thinwire.models.flattening.trial import Flattening
-from thinwire.models.holding import Holding, read_received
-from thinwire.models.loading import improvise, materialise
-from thinwire.models.shells import keep_only
+from thinwire.models.holding import Holding
+from thinwire.models.loading import improvise
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.models.tables import (
     input_embedding_names,
@@ -333,38 +329,6 @@ class Pretrained(Model):
         """The stage of a model that has a single one, with or without its weights."""
         (stage,) = self.stages
         return stage
-
-    def read_base_tensor(self, name: str, like: Tensor) -> Tensor:
-        """Return the value with which a tensor began the run; it may be mapped from its file.
-
-        Raises:
-            ConfigError: The source lacks the tensor, or has it in another shape than ``like``.
-        """
-        with wrap_model_errors(source := self.config.model.source):
-            value = dict(self.stored_weights.read([name])).get(name)
-            if value is not None and value.shape == like.shape:
-                return value
-            shell: Any = keep_only(self.only_stage, {name})
-            if name not in shell.state_dict():  # No stage has the towers.
-                raise ValueError(f"it has no {name} of shape {tuple(like.shape)}")
-            # A new layer is drawn as it was for the run, and anything else is refused.
-            materialise([shell], self.base, Files(source), seed=self.config.train.seed)
-            drawn: Tensor = shell.state_dict()[name]
-            return drawn
-
-    def read_held_tensor(self, name: str, like: Tensor) -> Tensor:
-        """Return ``read_base_tensor`` with the rounding that it has in the run's stages."""
-        holding = self.holding
-        if name not in holding.quantized:
-            value = self.read_base_tensor(name, like)
-            return value.bfloat16() if name in holding.vocabulary else value
-        with wrap_model_errors(source := self.config.model.source):
-            parts = read_received(Files(source), name, holding.shape(name), holding.get_form(name))
-            if parts is None and holding.is_mxfp4(name):
-                parts = self.stored_weights.read_mxfp4(name, holding.shape(name))
-        weight = like if parts else self.read_base_tensor(name, like)
-        with wrap_model_errors(source):
-            return holding.round_weight(name, weight, parts)
 
     @functools.cached_property
     def holding(self) -> Holding:
