@@ -18,7 +18,6 @@ from thinwire.app.config.config import (
     MICROBATCH_TOKENS,
     QUANTIZED,
     Config,
-    ConfigError,
     LoraConfig,
 )
 from thinwire.app.tasks.base import (
@@ -26,17 +25,16 @@ from thinwire.app.tasks.base import (
     MicrobatchSpec,
     Model,
     TiedParameter,
-    filter_cross_rank_ties,
     is_averaging_weights,
-    list_stages,
 )
 from thinwire.app.tasks.pretrained.adapted_module import get_module
 from thinwire.app.tasks.pretrained.estimates import footprint
 from thinwire.app.tasks.pretrained.estimates.weight_sizes import WeightSizes
-from thinwire.app.tasks.pretrained.flattening import choose_flattening, describe_obstacle
+from thinwire.app.tasks.pretrained.flattening import choose_flattening
+from thinwire.app.tasks.pretrained.model_notes import list_notes
 from thinwire.app.tasks.pretrained.stage_cuts import add_router_loss, cut_stages
 from thinwire.app.tasks.pretrained.stage_loader import StageLoader
-from thinwire.app.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.tasks.pretrained.ties import find_ties, refuse_cross_rank_ties
 from thinwire.models import find_adapter
 from thinwire.models.counting.blocks import BlockCounter, Correction
 from thinwire.models.cutting import get_base
@@ -47,12 +45,10 @@ from thinwire.models.loading import improvise
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.models.tables import (
     input_embedding_names,
-    only_looks_up,
 )
 from thinwire.models.tracing.watched import Watched
 from thinwire.utils import devices
-from thinwire.utils.console.words import Detail, counted
-from thinwire.utils.units import bytes_text
+from thinwire.utils.console.words import counted
 
 
 def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
@@ -99,28 +95,14 @@ class Pretrained(Model):
         # Each copy of a prefix would draw its own noise.
         is_exact = self._flattening.shares_prefixes and not self.is_stochastic
         self.shares_prefixes = config.may_share_prefixes and is_exact
-        self._check_ties()
+        if is_averaging_weights(config):
+            refuse_cross_rank_ties(self.ties, config)
         self._sizes = {
             name: (t.numel(), t.requires_grad)
             for stage in self.stages
             for name, t in stage.named_tensors().items()
             if isinstance(t, nn.Parameter)
         }
-
-    def _check_ties(self) -> None:
-        """Refuse local steps if a weight that is trained has copies on several ranks."""
-        config = self.config
-        if not (is_averaging_weights(config) and filter_cross_rank_ties(config, self.ties)):
-            return
-        setting = "--gradients" if config.parallel.sync_every is None else "--parallel.sync-every"
-        which = ""
-        if config.lora.tokens is not None:
-            names = Tokenizer.from_config(config).hf.convert_ids_to_tokens(config.lora.token_ids)
-            which = f" for {', '.join(map(str, names))}"
-        raise ConfigError(
-            f"{config.model.path} has weights{which} that are tied across pipeline ranks, and "
-            f"local steps would make their copies diverge; leave out {setting}"
-        )
 
     def freeze_adapted(self, model: nn.Module) -> None:
         """Freeze further parameters once the model has its adapters. By default there are none."""
@@ -150,34 +132,7 @@ class Pretrained(Model):
 
     @property
     def notes(self) -> Sequence[str]:
-        notes = []
-        if obstacle := describe_obstacle(self._flattening, self.config):
-            notes.append(obstacle)
-        if self.towers:
-            notes.append("only the language model is trained; an export keeps the vision tower")
-        if routers := self.stages[0].routers:
-            note = (
-                f"the routers' load-balancing loss is added with a weight of "
-                f"{routers.coefficient:g}, and logged separately as aux_loss"
-            )
-            notes.append(Detail(note))
-        if self.config.train.offload_embeddings:
-            notes.append(self._describe_tables_in_ram())
-        return notes
-
-    def _describe_tables_in_ram(self) -> str:
-        config = self.config
-        if config.is_on_cpu:
-            return "--train.offload-embeddings has no effect on a CPU, which has all weights in RAM"
-        size = 0
-        for rank in range(config.ranks):
-            size += self.estimate_table_size(list_stages(config, rank))
-        if size:
-            return f"frozen embeddings of {bytes_text(size)} stay in RAM, to save GPU memory"
-        return (
-            "--train.offload-embeddings has no effect, since the embedding is trained, or is also "
-            "the head of its process"
-        )
+        return list_notes(self, self.config, self.stages[0], self._flattening, self.towers)
 
     @property
     def vocab_size(self) -> int:
@@ -342,22 +297,7 @@ class Pretrained(Model):
 
     @property
     def ties(self) -> Sequence[TiedParameter]:
-        owners: dict[str, list[int]] = {}
-        shapes: dict[str, tuple[int, ...]] = {}
-        for stage in self.stages:
-            for name, parameter in stage.tied.items():
-                owners.setdefault(name, []).append(stage.stage_index)
-                shapes[name] = tuple(parameter.shape)
-        return [
-            TiedParameter(name, shapes[name], tuple(stages), self._is_looked_up(name, stages))
-            for name, stages in owners.items()
-        ]
-
-    def _is_looked_up(self, name: str, indices: Sequence[int]) -> bool:
-        """Return whether a tied parameter is a table of tokens in all its stages but the last."""
-        if indices[0] != 0 or name not in self._embedding_names:
-            return False
-        return all(only_looks_up(self.stages[index], name) for index in indices[:-1])
+        return find_ties(self.stages, self._embedding_names)
 
     def tied_parameters(self, stages: Sequence[Any]) -> dict[str, nn.Parameter]:
         return {name: p for stage in stages for name, p in stage.tied.items()}
