@@ -26,14 +26,7 @@ from torch import Tensor
 
 from thinwire import native
 from thinwire.codecs import zstd
-from thinwire.codecs.base import (
-    Codec,
-    Energies,
-    RowQuantizer,
-    row_seeds,
-    row_sizes,
-    unfit_value,
-)
+from thinwire.codecs.base import Codec, Energies, RowQuantizer, row_seeds, row_sizes, unfit_value
 from thinwire.codecs.stored_rows import StoredRows
 from thinwire.native import planes
 from thinwire.native.delta_reference import StorageFormat

@@ -17,15 +17,7 @@ from torch import Tensor
 from thinwire.codecs.base import check_finite, within
 from thinwire.codecs.topk import TopK
 from thinwire.frame import Kind, Section
-from thinwire.schemes.base import (
-    RAW,
-    End,
-    Receiver,
-    Scheme,
-    Sender,
-    Visit,
-    expect_sections,
-)
+from thinwire.schemes.base import RAW, End, Receiver, Scheme, Sender, Visit, expect_sections
 from thinwire.schemes.rows import to_rows
 from thinwire.schemes.value import Value
 from thinwire.utils.errors import FrameError

@@ -10,19 +10,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.app.config.config import (
-    Config,
-    ConfigError,
-)
-from thinwire.app.tasks.base import (
-    SHARED_MODELS,
-)
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.tasks.base import SHARED_MODELS
 from thinwire.app.tasks.pretrained.adapters import add_adapters
-from thinwire.app.tasks.pretrained.meta_model import (
-    build_meta_model,
-    drop_towers,
-    untie_head,
-)
+from thinwire.app.tasks.pretrained.meta_model import build_meta_model, drop_towers, untie_head
 from thinwire.models import find_adapter, token_rows
 from thinwire.utils import devices
 from thinwire.utils.console.errors import blame

@@ -6,9 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from thinwire.app.tasks.pretrained.meta_model import (
-    wrap_model_errors,
-)
+from thinwire.app.tasks.pretrained.meta_model import wrap_model_errors
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models.files import Files
 from thinwire.models.holding import read_received

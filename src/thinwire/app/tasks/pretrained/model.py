@@ -43,9 +43,7 @@ from thinwire.models.flattening.trial import Flattening
 from thinwire.models.holding import Holding
 from thinwire.models.loading import improvise
 from thinwire.models.stored_weights import StoredWeights
-from thinwire.models.tables import (
-    input_embedding_names,
-)
+from thinwire.models.tables import input_embedding_names
 from thinwire.models.tracing.watched import Watched
 from thinwire.utils import devices
 from thinwire.utils.console.words import counted

@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from thinwire.app.config.config import (
-    Config,
-)
-from thinwire.app.tasks.base import (
-    Model,
-    list_stages,
-)
+from thinwire.app.config.config import Config
+from thinwire.app.tasks.base import Model, list_stages
 from thinwire.app.tasks.pretrained.flattening import describe_obstacle
 from thinwire.models.flattening.trial import Flattening
 from thinwire.models.stage import ModelStage

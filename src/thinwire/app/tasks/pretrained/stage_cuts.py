@@ -7,16 +7,9 @@ from collections.abc import Sequence
 
 from torch import nn
 
-from thinwire.app.config.config import (
-    CAUSAL,
-    KINDS,
-    Config,
-    ConfigError,
-)
+from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.app.tasks import cuts
-from thinwire.app.tasks.base import (
-    is_averaging_weights,
-)
+from thinwire.app.tasks.base import is_averaging_weights
 from thinwire.models import find_adapter, split
 from thinwire.models.adapter import Adapter
 from thinwire.models.cutting import Balance

@@ -8,22 +8,14 @@ from typing import Any
 
 import torch
 
-from thinwire.app.config.config import (
-    Config,
-)
+from thinwire.app.config.config import Config
 from thinwire.app.runs.stored_settings import is_kept
-from thinwire.app.tasks.pretrained.meta_model import (
-    wrap_model_errors,
-)
+from thinwire.app.tasks.pretrained.meta_model import wrap_model_errors
 from thinwire.models.files import Files
 from thinwire.models.loading import allocate, load_config, materialise
 from thinwire.models.narrow import is_stored_in_bf16
 from thinwire.models.stage import ModelStage
-from thinwire.models.tables import (
-    find_offloadable,
-    keep_in_ram,
-    table_weights,
-)
+from thinwire.models.tables import find_offloadable, keep_in_ram, table_weights
 from thinwire.utils import devices
 
 

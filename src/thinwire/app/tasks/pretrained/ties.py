@@ -4,19 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from thinwire.app.config.config import (
-    Config,
-    ConfigError,
-)
-from thinwire.app.tasks.base import (
-    TiedParameter,
-    filter_cross_rank_ties,
-)
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.tasks.base import TiedParameter, filter_cross_rank_ties
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.models.stage import ModelStage
-from thinwire.models.tables import (
-    only_looks_up,
-)
+from thinwire.models.tables import only_looks_up
 
 
 def find_ties(
