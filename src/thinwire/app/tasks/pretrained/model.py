@@ -5,8 +5,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-import inspect
-import itertools
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -20,103 +18,41 @@ from thinwire.app.config.config import (
     MICROBATCH_TOKENS,
     QUANTIZED,
     Config,
-    ConfigError,
     LoraConfig,
 )
-from thinwire.app.runs.stored_settings import is_kept
-from thinwire.app.tasks import cuts
 from thinwire.app.tasks.base import (
-    SHARED_MODELS,
     ActivationBytes,
     MicrobatchSpec,
     Model,
     TiedParameter,
-    filter_cross_rank_ties,
     is_averaging_weights,
-    list_stages,
 )
-from thinwire.app.tasks.pretrained.adapters import add_adapters
+from thinwire.app.tasks.pretrained.adapted_module import get_module
 from thinwire.app.tasks.pretrained.estimates import footprint
 from thinwire.app.tasks.pretrained.estimates.weight_sizes import WeightSizes
-from thinwire.app.tasks.pretrained.flattening import choose_flattening, describe_obstacle
-from thinwire.app.tasks.pretrained.meta_model import (
-    build_meta_model,
-    drop_towers,
-    untie_head,
-    wrap_model_errors,
-)
-from thinwire.app.tasks.pretrained.tokens import Tokenizer
-from thinwire.models import find_adapter, split, token_rows
+from thinwire.app.tasks.pretrained.flattening import choose_flattening
+from thinwire.app.tasks.pretrained.model_notes import list_notes
+from thinwire.app.tasks.pretrained.stage_cuts import add_router_loss, cut_stages
+from thinwire.app.tasks.pretrained.stage_loader import StageLoader
+from thinwire.app.tasks.pretrained.ties import find_ties, refuse_cross_rank_ties
+from thinwire.models import find_adapter
 from thinwire.models.counting.blocks import BlockCounter, Correction
-from thinwire.models.cutting import Balance, get_base
+from thinwire.models.cutting import get_base
 from thinwire.models.files import Files
 from thinwire.models.flattening.trial import Flattening
-from thinwire.models.holding import Holding, read_received
-from thinwire.models.loading import allocate, improvise, load_config, materialise
-from thinwire.models.narrow import is_stored_in_bf16
-from thinwire.models.shells import edit_copy, keep_only
+from thinwire.models.holding import Holding
+from thinwire.models.loading import improvise
 from thinwire.models.stored_weights import StoredWeights
-from thinwire.models.tables import (
-    find_offloadable,
-    input_embedding_names,
-    keep_in_ram,
-    only_looks_up,
-    table_weights,
-)
+from thinwire.models.tables import input_embedding_names
 from thinwire.models.tracing.watched import Watched
 from thinwire.utils import devices
-from thinwire.utils.console.errors import blame
-from thinwire.utils.console.words import Detail, counted
-from thinwire.utils.units import bytes_text
+from thinwire.utils.console.words import counted
 
 
 def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
     """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
     form = config.model.dtype if config.model.dtype in QUANTIZED else None
     return form, config.model.quantizes_experts, config.has_bf16_vocab
-
-
-def _has_checkpointing(config: Config) -> bool:
-    return bool(config.train.recompute or config.train.offload or config.train.recompute_above)
-
-
-def _checkpoint_activations(model: Any, config: Config) -> None:
-    """Keep only the inputs of blocks for the backward pass, in RAM if the run asks for that."""
-    enable = getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)
-    if not config.train.offload or devices.kind_of(config.device) in ("cpu", "mps"):
-        enable()  # these compute in RAM
-    elif "offload" in inspect.signature(enable).parameters:
-        enable(offload=True)
-    else:
-        raise ConfigError("--train.offload needs a newer transformers; pip install -U transformers")
-
-
-def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
-    """Return the result of ``add_adapters``, with leaner layers and the rows of ``lora.tokens``."""
-    peft_model, lora = add_adapters(model, config, adds_new_layers), config.lora
-    if lora.rank is not None:
-        from thinwire.models.lora import cast_small_matrices, keep_masters  # which needs PEFT
-
-        cast_small_matrices(model)
-        keep_masters(model)
-    with blame(f"--lora.tokens {lora.tokens}", ValueError):
-        if lora.tokens is not None:
-            token_rows.add(model, lora.token_ids, with_embedding=not config.train.frozen)
-    return peft_model
-
-
-def _splits_per_layer_embeddings(config: Config) -> bool:
-    """Return whether the stages of a run hold the per-layer embeddings of their own blocks."""
-    # Without adapters, a checkpoint has the whole table under one name.
-    is_possible = config.lora.rank is not None and config.num_stages > 1
-    # Stages repeat the layers beside the table, whose adapters would diverge in local steps.
-    return is_possible and not is_averaging_weights(config)
-
-
-def _add_neftune_noise(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
-    """Add NEFTune's uniform noise (arXiv 2310.05914), whose norm does not depend on the shape."""
-    bound = alpha / x[0].numel() ** 0.5
-    return x + torch.empty_like(x).uniform_(-bound, bound) if embedding.training else x
 
 
 class Pretrained(Model):
@@ -130,25 +66,15 @@ class Pretrained(Model):
         self, config: Config, context: int, classes: Sequence[str], trains: bool = True
     ) -> None:
         self.config, self.context, self.classes = config, context, classes
-        shared = SHARED_MODELS.get({})
-        # Activation checkpointing changes a plan only by giving gradients to frozen first blocks.
-        may_freeze = bool(config.train.frozen) or config.lora.targets != "all-linear"
-        key = config.model, config.lora, may_freeze and _has_checkpointing(config)
-        if key not in shared:
-            shared[key] = self._build_module(trains)
-        self.module, self.towers = shared[key]
+        self.module, self.towers = get_module(config, classes, self.example_input(), trains)
         #: The model of transformers, which PEFT's ``module`` wraps.
         self.base: Any = get_base(self.module)
         adapter = find_adapter(self.base)
         self.freeze_adapted(self.base)
-        if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
-            adapter = adapter.split_per_layer_embeddings(self.base)
-        trained = edit_copy(self.base, dict.fromkeys(self.towers)) if self.towers else self.base
-        with blame("--pipeline.stages", ValueError):
-            balance = self._blocks_per_stage(config)
-            self.stages = split(trained, config.num_stages, balance, adapter=adapter)
+        self.stages = cut_stages(self.base, adapter, self.towers, config)
         self._embedding_names = input_embedding_names(self.base)
-        self._add_router_loss()
+        add_router_loss(self.stages, config)
+        self._loader = StageLoader(self.base, config, *quantization_args(config))
         # A model whose stages hand over anything else than values for each position is left alone.
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
         is_causal = KINDS[config.model.kind] == CAUSAL
@@ -167,7 +93,8 @@ class Pretrained(Model):
         # Each copy of a prefix would draw its own noise.
         is_exact = self._flattening.shares_prefixes and not self.is_stochastic
         self.shares_prefixes = config.may_share_prefixes and is_exact
-        self._check_ties()
+        if is_averaging_weights(config):
+            refuse_cross_rank_ties(self.ties, config)
         self._sizes = {
             name: (t.numel(), t.requires_grad)
             for stage in self.stages
@@ -175,94 +102,12 @@ class Pretrained(Model):
             if isinstance(t, nn.Parameter)
         }
 
-    def _build_module(self, trains: bool) -> tuple[Any, list[str]]:
-        """Return the whole model with its adapters, and its towers, which no stage has."""
-        config = self.config
-        model = build_meta_model(config, self.classes, self.example_input())
-        untie_head(model, config)
-        _, towers = drop_towers(model)
-        for name in towers:
-            model.get_submodule(name).requires_grad_(False)
-        self._freeze_blocks(model)
-        if _has_checkpointing(config):
-            _checkpoint_activations(model, config)
-        if alpha := config.train.neftune_noise_alpha:
-            reader = model.get_encoder() if model.config.is_encoder_decoder else model
-            add_noise = functools.partial(_add_neftune_noise, alpha)
-            reader.get_input_embeddings().register_forward_hook(add_noise)
-        return _prepare_lora(model, config, adds_new_layers=trains), towers
-
-    def _check_ties(self) -> None:
-        """Refuse local steps if a weight that is trained has copies on several ranks."""
-        config = self.config
-        if not (is_averaging_weights(config) and filter_cross_rank_ties(config, self.ties)):
-            return
-        setting = "--gradients" if config.parallel.sync_every is None else "--parallel.sync-every"
-        which = ""
-        if config.lora.tokens is not None:
-            names = Tokenizer.from_config(config).hf.convert_ids_to_tokens(config.lora.token_ids)
-            which = f" for {', '.join(map(str, names))}"
-        raise ConfigError(
-            f"{config.model.path} has weights{which} that are tied across pipeline ranks, and "
-            f"local steps would make their copies diverge; leave out {setting}"
-        )
-
     def freeze_adapted(self, model: nn.Module) -> None:
         """Freeze further parameters once the model has its adapters. By default there are none."""
 
     def example_input(self) -> Tensor | None:
         """Return an input for finding the cuts, if the configuration does not give its shape."""
         return None
-
-    def _blocks_per_stage(self, config: Config) -> Balance:
-        """Return the number of blocks in each stage if cuts were named, or else ``"params"``."""
-        if config.pipeline.cuts is None:
-            return "params"
-        ends = cuts.stage_ends(config, find_adapter(self.base).pieces(self.base))
-        return [stop - first for first, stop in itertools.pairwise((0, *ends))]
-
-    def _add_router_loss(self) -> None:
-        """Add the load-balancing loss of a mixture of experts."""
-        config = self.config
-        if KINDS[config.model.kind] != CAUSAL:
-            return
-        try:
-            for stage in self.stages:
-                stage.balance_routers(config.train.router_loss)
-        except ValueError as error:
-            raise ConfigError(f"--train.router-loss: {error}; leave the setting out") from None
-        if self.stages[0].routers and config.train.optimizer.startswith("halp"):
-            raise ConfigError(
-                "halp needs a loss that adds up over samples, which the load-balancing loss of a "
-                "mixture of experts does not; set --train.router-loss 0"
-            )
-
-    def _freeze_blocks(self, model: Any) -> None:
-        """Freeze the first blocks and the layers before them."""
-        frozen, adapter = self.config.train.frozen, find_adapter(model)
-        if not frozen:
-            return
-        blocks = adapter.pieces(model)
-        if frozen > blocks:
-            raise ConfigError(
-                f"train.frozen is {frozen} but {self.config.model.path} has {blocks} blocks: "
-                f"nothing would be left to train; with {blocks} the head alone is trained"
-            )
-        if frozen == blocks and getattr(model.config, "tie_word_embeddings", False):
-            raise ConfigError(
-                f"train.frozen is {frozen}, all blocks of {self.config.model.path}, whose head is "
-                "its embedding, and frozen too: nothing would be left to train"
-            )
-        first = dict(adapter.part(model, 0, frozen).module.named_parameters())
-        if frozen < blocks:
-            rest = dict(adapter.part(model, frozen, blocks).module.named_parameters())
-        else:  # the head stands in the last piece
-            body = adapter.part(model, blocks - 1, blocks).module
-            inner = f"{getattr(adapter, 'layers', '')}."
-            rest = {n: p for n, p in body.named_parameters() if not n.startswith(inner)}
-        for name, parameter in first.items():
-            if name not in rest:
-                parameter.requires_grad_(False)
 
     @property
     def num_parameters(self) -> int:
@@ -285,34 +130,7 @@ class Pretrained(Model):
 
     @property
     def notes(self) -> Sequence[str]:
-        notes = []
-        if obstacle := describe_obstacle(self._flattening, self.config):
-            notes.append(obstacle)
-        if self.towers:
-            notes.append("only the language model is trained; an export keeps the vision tower")
-        if routers := self.stages[0].routers:
-            note = (
-                f"the routers' load-balancing loss is added with a weight of "
-                f"{routers.coefficient:g}, and logged separately as aux_loss"
-            )
-            notes.append(Detail(note))
-        if self.config.train.offload_embeddings:
-            notes.append(self._describe_tables_in_ram())
-        return notes
-
-    def _describe_tables_in_ram(self) -> str:
-        config = self.config
-        if config.is_on_cpu:
-            return "--train.offload-embeddings has no effect on a CPU, which has all weights in RAM"
-        size = 0
-        for rank in range(config.ranks):
-            size += self.estimate_table_size(list_stages(config, rank))
-        if size:
-            return f"frozen embeddings of {bytes_text(size)} stay in RAM, to save GPU memory"
-        return (
-            "--train.offload-embeddings has no effect, since the embedding is trained, or is also "
-            "the head of its process"
-        )
+        return list_notes(self, self.config, self.stages[0], self._flattening, self.towers)
 
     @property
     def vocab_size(self) -> int:
@@ -326,33 +144,14 @@ class Pretrained(Model):
         return self.build_stages_on(indices, torch.device("cpu"))
 
     def build_stages_on(self, indices: Sequence[int], device: torch.device) -> list[Any]:
-        """Load the stages tensor by tensor, so that the host never holds a whole one."""
         stages = [self.stages[index] for index in indices]
-        source = self.config.model.source
-        config = self.config
-        model = self.base
-        offloads = config.train.offload_embeddings and devices.has_own_memory(device.type)
-        with wrap_model_errors(source):
-            files = Files(source)
-            if is_kept(source) or (files.partial and not files.partial.names):
-                # The run's own weights are about to follow.
-                in_ram = find_offloadable(stages, table_weights(model)) if offloads else set()
-                allocate(stages)
-                for stage in stages:
-                    keep_in_ram(stage, in_ram)
-                    stage.to(device)
-                return stages
-            forms = *quantization_args(config), self._narrows_tables, offloads
-            materialise(stages, model, files, device, config.train.seed, *forms)
-        for stage in stages:
-            stage.train()
+        self._loader.load(stages, device)
         return stages
 
     def build_dummy_stage(self, index: int, device: torch.device) -> Any:
         stage: Any = self.stages[index]
         if device.type != "meta":
-            forms = *quantization_args(self.config), self._narrows_tables
-            stage = improvise(stage, self.base, device, *forms)
+            stage = improvise(stage, self.base, device, *self._loader.forms)
         return stage.train()
 
     def copy_for_length(self, positions: int) -> Pretrained:
@@ -377,13 +176,7 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _weight_sizes(self) -> WeightSizes:
-        return WeightSizes(self.base, self.config, self._narrows_tables)
-
-    @functools.cached_property
-    def _narrows_tables(self) -> bool:
-        """Whether all frozen tables of tokens are held in bfloat16, as they are stored."""
-        config = self.config
-        return config.has_bf16_vocab and is_stored_in_bf16(load_config(config.model.files))
+        return WeightSizes(self.base, self.config, self._loader.narrows_tables)
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         load = load._replace(positions=load.positions or self.context)
@@ -490,43 +283,10 @@ class Pretrained(Model):
         (stage,) = self.stages
         return stage
 
-    def read_base_tensor(self, name: str, like: Tensor) -> Tensor:
-        """Return the value with which a tensor began the run; it may be mapped from its file.
-
-        Raises:
-            ConfigError: The source lacks the tensor, or has it in another shape than ``like``.
-        """
-        with wrap_model_errors(source := self.config.model.source):
-            value = dict(self.stored_weights.read([name])).get(name)
-            if value is not None and value.shape == like.shape:
-                return value
-            shell: Any = keep_only(self.only_stage, {name})
-            if name not in shell.state_dict():  # No stage has the towers.
-                raise ValueError(f"it has no {name} of shape {tuple(like.shape)}")
-            # A new layer is drawn as it was for the run, and anything else is refused.
-            materialise([shell], self.base, Files(source), seed=self.config.train.seed)
-            drawn: Tensor = shell.state_dict()[name]
-            return drawn
-
-    def read_held_tensor(self, name: str, like: Tensor) -> Tensor:
-        """Return ``read_base_tensor`` with the rounding that it has in the run's stages."""
-        holding = self.holding
-        if name not in holding.quantized:
-            value = self.read_base_tensor(name, like)
-            return value.bfloat16() if name in holding.vocabulary else value
-        with wrap_model_errors(source := self.config.model.source):
-            parts = read_received(Files(source), name, holding.shape(name), holding.get_form(name))
-            if parts is None and holding.is_mxfp4(name):
-                parts = self.stored_weights.read_mxfp4(name, holding.shape(name))
-        weight = like if parts else self.read_base_tensor(name, like)
-        with wrap_model_errors(source):
-            return holding.round_weight(name, weight, parts)
-
     @functools.cached_property
     def holding(self) -> Holding:
         """The forms in which the run holds its tensors. The stages must not have been loaded."""
-        forms = *quantization_args(self.config), self._narrows_tables
-        return Holding(self.stages, self.base, *forms)
+        return Holding(self.stages, self.base, *self._loader.forms)
 
     @functools.cached_property
     def stored_weights(self) -> StoredWeights:
@@ -535,22 +295,7 @@ class Pretrained(Model):
 
     @property
     def ties(self) -> Sequence[TiedParameter]:
-        owners: dict[str, list[int]] = {}
-        shapes: dict[str, tuple[int, ...]] = {}
-        for stage in self.stages:
-            for name, parameter in stage.tied.items():
-                owners.setdefault(name, []).append(stage.stage_index)
-                shapes[name] = tuple(parameter.shape)
-        return [
-            TiedParameter(name, shapes[name], tuple(stages), self._is_looked_up(name, stages))
-            for name, stages in owners.items()
-        ]
-
-    def _is_looked_up(self, name: str, indices: Sequence[int]) -> bool:
-        """Return whether a tied parameter is a table of tokens in all its stages but the last."""
-        if indices[0] != 0 or name not in self._embedding_names:
-            return False
-        return all(only_looks_up(self.stages[index], name) for index in indices[:-1])
+        return find_ties(self.stages, self._embedding_names)
 
     def tied_parameters(self, stages: Sequence[Any]) -> dict[str, nn.Parameter]:
         return {name: p for stage in stages for name, p in stage.tied.items()}
