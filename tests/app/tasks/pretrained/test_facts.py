@@ -1,11 +1,11 @@
 """The facts of a model are found once, and the plans of a process share one model."""
 
 import pytest
-from thinwire.app.launch.preflight import check_inputs
 
 from tests.app.train_line import read_arguments
 from tests.models import saved, todays
 from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.preflight import check_inputs
 from thinwire.app.planning.estimate.work import make_per_block_config
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.tasks.base import MicrobatchSpec, share_models

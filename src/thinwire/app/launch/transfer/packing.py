@@ -34,7 +34,8 @@ from thinwire.app.runs.stored_settings import is_kept
 from thinwire.app.tasks.base import Data, find_pipeline_rank, list_stages
 from thinwire.app.tasks.pretrained.facts import load_facts
 from thinwire.app.tasks.pretrained.meta_model import build_meta_model
-from thinwire.app.tasks.pretrained.model import Pretrained, quantization_args
+from thinwire.app.tasks.pretrained.model import Pretrained
+from thinwire.app.tasks.pretrained.stage_loader import quantization_args
 from thinwire.app.tasks.registry import task_of
 from thinwire.models.files import Files, NoWeights, Partial, open_tensors, read, tensor_file
 from thinwire.models.holding import Holding

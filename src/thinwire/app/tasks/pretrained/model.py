@@ -16,7 +16,6 @@ from thinwire.app.config.config import (
     CAUSAL,
     KINDS,
     MICROBATCH_TOKENS,
-    QUANTIZED,
     Config,
     LoraConfig,
 )
@@ -33,7 +32,7 @@ from thinwire.app.tasks.pretrained.estimates.weight_sizes import WeightSizes
 from thinwire.app.tasks.pretrained.flattening import choose_flattening
 from thinwire.app.tasks.pretrained.model_notes import list_notes
 from thinwire.app.tasks.pretrained.stage_cuts import add_router_loss, cut_stages
-from thinwire.app.tasks.pretrained.stage_loader import StageLoader
+from thinwire.app.tasks.pretrained.stage_loader import StageLoader, quantization_args
 from thinwire.app.tasks.pretrained.ties import find_ties, refuse_cross_rank_ties
 from thinwire.models import find_adapter
 from thinwire.models.counting.blocks import BlockCounter, Correction
@@ -47,12 +46,6 @@ from thinwire.models.tables import input_embedding_names
 from thinwire.models.tracing.watched import Watched
 from thinwire.utils import devices
 from thinwire.utils.console.words import counted
-
-
-def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
-    """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
-    form = config.model.dtype if config.model.dtype in QUANTIZED else None
-    return form, config.model.quantizes_experts, config.has_bf16_vocab
 
 
 class Pretrained(Model):
@@ -74,7 +67,7 @@ class Pretrained(Model):
         self.stages = cut_stages(self.base, adapter, self.towers, config)
         self._embedding_names = input_embedding_names(self.base)
         add_router_loss(self.stages, config)
-        self._loader = StageLoader(self.base, config, *quantization_args(config))
+        self._loader = StageLoader(self.base, config)
         # A model whose stages hand over anything else than values for each position is left alone.
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
         is_causal = KINDS[config.model.kind] == CAUSAL

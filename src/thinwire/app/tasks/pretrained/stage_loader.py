@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from thinwire.app.config.config import Config
+from thinwire.app.config.config import QUANTIZED, Config
 from thinwire.app.runs.stored_settings import is_kept
 from thinwire.app.tasks.pretrained.meta_model import wrap_model_errors
 from thinwire.models.files import Files
@@ -19,20 +19,23 @@ from thinwire.models.tables import find_offloadable, keep_in_ram, table_weights
 from thinwire.utils import devices
 
 
-class StageLoader:
-    """Loads stages of ``model``. The last three arguments are those of ``materialise``."""
+def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
+    """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
+    form = config.model.dtype if config.model.dtype in QUANTIZED else None
+    return form, config.model.quantizes_experts, config.has_bf16_vocab
 
-    def __init__(
-        self, model: Any, config: Config, form: str | None, with_experts: bool, narrows: bool
-    ) -> None:
+
+class StageLoader:
+    """Loads stages of ``model``."""
+
+    def __init__(self, model: Any, config: Config) -> None:
         self._model = model
         self._config = config
-        self._quantization = form, with_experts, narrows
 
     @property
     def forms(self) -> tuple[str | None, bool, bool, bool]:
         """The arguments that tell ``materialise``, ``improvise`` and ``Holding`` the forms."""
-        return *self._quantization, self.narrows_tables
+        return *quantization_args(self._config), self.narrows_tables
 
     @functools.cached_property
     def narrows_tables(self) -> bool:
