@@ -24,7 +24,7 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.config.requests import EvalRequest, GenerateRequest, as_json
 from thinwire.app.launch.agent import kept_meeting, keys, meeting, versions
 from thinwire.app.launch.agent import port as opening
-from thinwire.app.launch.job import Job
+from thinwire.app.launch.job import Job, Port
 from thinwire.app.launch.machines import Machines
 from thinwire.app.launch.pairing import choosing, consent, exchange, pairs, reception, waking
 from thinwire.app.launch.pairing.choosing import Need
@@ -173,7 +173,7 @@ def test_without_a_terminal_only_confirmed_pairs_serve_and_the_others_are_named(
 def test_a_command_names_a_skipped_pair_once_and_before_it_loads_anything(capsys):
     store("guest", UNASKED, 1)
     request = Job("start", machines=Machines(2, listen=f"127.0.0.1:{reserve_port()}"))
-    with opening.hold_port(request) as (_, port):
+    with opening.hold_port(request) as port:
         assert "add --with guest" in capsys.readouterr().err
         assert opening.open_port(dataclasses.replace(request, port=port)).invited == []
     assert not capsys.readouterr().err
@@ -329,8 +329,9 @@ def test_a_command_at_another_address_than_the_last_says_so_at_once(capsys):
     pair(dataclasses.replace(ATTIC, address="moved"))
     for host, count in (("moved", 0), ("127.0.0.2", 1)):
         with sockets.listening("127.0.0.1", [0]) as listener:
-            request = Job("start", machines=Machines(2, paired="attic"))
-            ours = opening.Opening(request, pairs.list_pairs(), listener, MeetingPoint(host))
+            ours = Port(
+                Machines(2, paired="attic"), pairs.list_pairs(), listener, MeetingPoint(host)
+            )
             opening.print_awaited(ours, reception.Invitation(Key(), "", {"listen": "1"}, host))
         assert capsys.readouterr().err.count(f"type there: thinwire join {host} --stay") == count
 
@@ -340,8 +341,7 @@ def test_the_key_is_shown_only_if_the_pairs_are_too_few(nodes, is_shown, capsys)
     pair()
     invitation = reception.Invitation(Key(), "", {"listen": "1"})
     with sockets.listening("127.0.0.1", [0]) as listener:
-        request = Job("start", machines=Machines(nodes))
-        ours = opening.Opening(request, pairs.list_pairs(), listener, MeetingPoint("127.0.0.1"))
+        ours = Port(Machines(nodes), pairs.list_pairs(), listener, MeetingPoint("127.0.0.1"))
         withheld = opening.print_awaited(ours, invitation)
     assert (invitation.key.text in capsys.readouterr().err) == is_shown
     assert (invitation.key.text in withheld) != is_shown

@@ -59,14 +59,15 @@ def test_only_the_machine_with_rank_0_has_to_reach_the_end():
 @pytest.mark.parametrize(
     ("other", "difference"),
     [
-        (Line("laptop", {"train.steps": "4"}, ""), "train.steps is 8 on desk and 4 on laptop"),
-        (Line("laptop", {}, ""), "train.steps is 8 on desk and not given on laptop"),
-        (Line("laptop", {"train.steps": "8"}, "ab"), "plugins on desk and laptop differ"),
+        (Line("laptop", "1", {"train.steps": "4"}, ""), "train.steps is 8 on desk and 4 on laptop"),
+        (Line("laptop", "1", {}, ""), "train.steps is 8 on desk and not given on laptop"),
+        (Line("laptop", "1", {"train.steps": "8"}, "ab"), "plugins on desk and laptop differ"),
+        (Line("laptop", "2", {}, ""), "thinwire is 1 on desk and 2 on laptop"),
     ],
 )
 def test_a_difference_is_named_with_both_machines(other, difference):
     with pytest.raises(ConfigError, match=difference):
-        check_same_line(Line("desk", {"train.steps": "8"}, ""), other)
+        check_same_line(Line("desk", "1", {"train.steps": "8"}, ""), other)
 
 
 def test_machines_may_differ_in_their_own_settings_but_not_in_their_command():

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from thinwire.app.config import by_name, plugins
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.requests import Request
+from thinwire.app.launch.agent import versions
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import printable, typed
 
@@ -22,11 +23,13 @@ class Line:
     """What a machine has been asked to run.
 
     Attributes:
+        version: That of its thinwire.
         settings: The text of each setting that all machines share, unless it has its default.
         plugins: The digest of the plugins' code.
     """
 
     host: str
+    version: str
     settings: Mapping[str, str]
     plugins: str
 
@@ -36,11 +39,15 @@ def describe_line(config: Config, request: Request) -> Line:
     settings = {e.name: typed(x) for e, x in by_name.list_shared(config) if x != e.default}
     settings["the command"] = type(request).__name__ if request else "train"
     with blame("can't read a plugin", OSError):
-        return Line(socket.gethostname(), settings, plugins.hash_plugins(config.plugin).hex())
+        digest = plugins.hash_plugins(config.plugin).hex()
+    return Line(socket.gethostname(), versions.get_versions()["thinwire"], settings, digest)
 
 
 def check_same_line(first: Line, other: Line) -> None:
     """Raise ConfigError, with both machines' names, if they would not run the same job."""
+    if first.version != other.version:
+        line = versions.format_other_version(first.version, other.version, other.host, first.host)
+        raise ConfigError(printable(line))
     for name in sorted(first.settings.keys() | other.settings.keys()):
         expected = first.settings.get(name, "not given")
         found = other.settings.get(name, "not given")

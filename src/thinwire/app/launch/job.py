@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from thinwire.app.config.address import MeetingPoint
+from thinwire.app.config.address import MeetingPoint, parse
 from thinwire.app.config.config import Config
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import (
@@ -32,20 +32,35 @@ if TYPE_CHECKING:
 
 
 @dataclasses.dataclass
-class HeldPort:
-    """The port of a command that is still loading.
+class Port:
+    """How the other machines reach a command.
 
     Attributes:
-        machines: The options for which ``listener`` and ``point`` were chosen.
-        invited: The paired machines that dial it.
-        entry: Removes the command's entry among the running commands.
+        machines: Its options, with the address or the relay that its paired machines dial.
+        invited: These pairs.
+        listener: The socket of its one port.
+        point: The address that other machines are told to dial.
+        entry: Removes the entry of a command that is still loading from the running commands.
     """
 
     machines: Machines
     invited: Sequence[Pair]
     listener: socket.socket
     point: MeetingPoint
-    entry: contextlib.ExitStack
+    entry: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
+
+    @property
+    def number(self) -> int:
+        return int(self.listener.getsockname()[1])
+
+    def describe_meeting(self) -> dict[str, str]:
+        """Return the ``Pair.meeting`` of this command."""
+        machines = self.machines
+        if machines.via:
+            relay = parse(machines.via.lower(), "--via", may_be_here=True)
+            return {"via": relay.typed, "token": machines.token}
+        address = {"address": machines.address} if machines.address else {}
+        return {"listen": (machines.listen or str(self.number)).strip(), **address}
 
     def hand_over(self, machines: Machines) -> tuple[socket.socket, MeetingPoint] | None:
         """Return the socket and its point if ``machines`` meet there, or else close the socket."""
@@ -105,7 +120,7 @@ class Job:
     scratch: Path | None = None
     retries: bool = False
     is_finished: bool = False
-    port: HeldPort | None = None
+    port: Port | None = None
     last: LastMeeting = dataclasses.field(default_factory=LastMeeting)
 
     @property

@@ -31,8 +31,8 @@ def open_command(job: Job, to_stderr: bool) -> Iterator[Job]:
         port = None
         waking: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
         if job.machines.is_joined:
-            opening, port = stack.enter_context(hold_port(job))
-            waking = wake_pairs(opening.listener, opening.invited, opening.describe_meeting())
+            port = stack.enter_context(hold_port(job))
+            waking = wake_pairs(port.listener, port.invited, port.describe_meeting())
         with waking, show_torch_loading(to_stderr):
             processes.preload_modules(["numpy", "torch"])
             # Workers that are not forked import the rest by themselves, but a coordinator needs it.

@@ -17,7 +17,6 @@ from thinwire.app.config.requests import (
     EvalRequest,
     GenerateRequest,
     Request,
-    is_training,
 )
 from thinwire.app.planning.resolve import device, spec_checks
 from thinwire.app.planning.resolve.machine import check_machine
@@ -81,10 +80,9 @@ def check_setup(config: Config, request: Request) -> None:
         spec_checks.check_codecs((c for c in request.codecs if c not in (OFF, AS_TRAINED)), config)
 
 
-def warn_idle_device(config: Config, request: Request, is_explicit: bool) -> None:
-    """Warn if training leaves an accelerator idle. ``is_explicit`` means the device was typed."""
-    line = device.unused_gpu_note(config.device, is_explicit) if is_training(request) else None
-    if line:
+def warn_idle_device(config: Config, is_explicit: bool = False) -> None:
+    """Warn if a job leaves an accelerator idle. ``is_explicit`` means the device was typed."""
+    if line := device.unused_gpu_note(config.device, is_explicit):
         notify(line)
 
 

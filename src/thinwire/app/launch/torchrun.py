@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from thinwire.app.config.config import ConfigError, ResolvedConfig
+from thinwire.app.launch import preflight
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.job import Job
@@ -18,10 +19,9 @@ from thinwire.app.launch.local import worker
 from thinwire.app.launch.local.scratch import delete_at_end, scratch_folder
 from thinwire.app.launch.messages import print_exit_reason, torchrun_resume_command
 from thinwire.app.launch.peers import TorchrunPeers
-from thinwire.app.launch.rendezvous import Rendezvous
+from thinwire.app.launch.rendezvous import open_rendezvous
 from thinwire.app.launch.report import Report
 from thinwire.app.launch.worker_reports import Reporter
-from thinwire.app.planning.resolve import device
 from thinwire.app.planning.resolve.choosing import choose_defaults
 from thinwire.app.planning.resolve.images import suit_images
 from thinwire.app.planning.resolve.machine import check_machine
@@ -47,7 +47,6 @@ def run_rank(job: Job, peers: TorchrunPeers) -> int:
     size = int(os.environ["WORLD_SIZE"])
     local_rank = int(os.environ["LOCAL_RANK"])
     local_size = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    ranks: Rendezvous | None = None  # It stays None if the store can't be reached.
 
     def init_group() -> None:
         timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
@@ -62,8 +61,8 @@ def run_rank(job: Job, peers: TorchrunPeers) -> int:
     def report_failure(failure: Failure) -> None:
         print_exit_reason(f"error: {failure.final_reason}{bug_report.format_hint()}")
         outcome.print_failure(failure.code)  # This process exits without returning.
-        if ranks is not None:
-            ranks.publish_failure(failure.reason, failure.code)
+        if open_rendezvous.cache_info().currsize:  # Otherwise the store can't be reached.
+            peers.rendezvous.publish_failure(failure.reason, failure.code)
 
     def resume_command(folder: Path) -> str:
         return torchrun_resume_command(folder, size, local_size, job.command)
@@ -86,11 +85,9 @@ def run_rank(job: Job, peers: TorchrunPeers) -> int:
     stop.install_handlers()
 
     def run_job() -> None:
-        nonlocal ranks
         # The handlers above, and the end of a failed rank, skip the cleanup of the command.
         with delete_at_end(job.scratch) if job.scratch else scratch_folder() as scratch:
-            ranks = peers.rendezvous
-            ranks.meet(config.pipeline.first_deadline)
+            peers.rendezvous.meet(config.pipeline.first_deadline)
             with WakeLock() if local_rank == 0 and job.trains else contextlib.nullcontext():
                 _check_and_run(job, peers, context, scratch)
         if rank == 0:
@@ -132,9 +129,7 @@ def _resolve_config(
     check_machine(config)
     peers.compare_lines("settings", config, job.request)
     if job.trains and context.local_rank == 0:
-        warning = device.unused_gpu_note(config.device)
-        if warning:
-            notify(warning)
+        preflight.warn_idle_device(config)
     if job.stored_request or not data_ranks.needs_data(config, context.rank, context.world_size):
         return config
     if job.folder is not None and not run_data.has_moved(config.data, job.folder):

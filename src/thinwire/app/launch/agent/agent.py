@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import Config
-from thinwire.app.launch.agent import versions
 from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure
@@ -53,7 +52,7 @@ class Agent(RpcEndpoint, ABC):
     ) -> None:
         super().__init__(environment.make_link())
         self.environment = environment
-        self._key = key
+        self.key = key
         self._source = source
         self.caller = environment.dial(self.link, address, key, source)
         self.folder = Path()
@@ -93,9 +92,6 @@ class Agent(RpcEndpoint, ABC):
 
     def handle_ranks_started(self) -> None:
         """React to the start of this machine's ranks."""
-
-    def handle_ranks_ended(self) -> None:
-        """React to the end of this machine's ranks, whatever its cause."""
 
     def handle_run_ended(self, code: int) -> None:
         """React to the end of the run on this machine, before its last line is shown."""
@@ -147,18 +143,6 @@ class Agent(RpcEndpoint, ABC):
 
     def _current_phase(self) -> Phase | None:
         return self._completion or (self.workers.phase if self.workers else None)
-
-    async def fetch_greeting(self) -> dict[str, Any]:
-        """Return the coordinator's greeting. Raises ConfigError if its thinwire version differs."""
-        offer: dict[str, Any] = await self.request("machine", host=self.environment.host)
-        now = self.environment.read_wall_clock()
-
-        def format_mismatch(name: str, ours: str, theirs: str) -> str:
-            return f"{name} is {ours} here and {theirs} on {offer['host']}"
-
-        for note in versions.compare_greeting(offer, now, format_mismatch):
-            self.on_say(note)
-        return offer
 
     def is_coordinator_gone(self) -> bool:
         # A relay that refuses connections is only being restarted.
@@ -253,7 +237,7 @@ class Agent(RpcEndpoint, ABC):
         contact = Contact(
             address=self.caller.address,
             relay=self.relay or self.caller.address,
-            key=self._key.text,  # The workers' folder is this user's alone.
+            key=self.key.text,  # The workers' folder is this user's alone.
             host=host,
             source=self._source,
             attempt=int(orders["attempt"]),
@@ -276,7 +260,6 @@ class Agent(RpcEndpoint, ABC):
                 workers.abandon()
             self.send_reports(workers.take_reports())
             self.ranks_began = None
-            self.handle_ranks_ended()
             phase = workers.phase
             if phase is not None and phase.name == "complete":
                 self._completion = phase

@@ -83,7 +83,6 @@ class Guest(Agent):
         self.offer = RunOffer()
         self.stages_dir: Path | None = None
         self._arguments = arguments
-        self._run_key = key
         self.wake_lock = WakeLock()
         self._claim: FolderLock | None = None
         self._reads_data = True
@@ -101,7 +100,7 @@ class Guest(Agent):
         machine_id = "" if self.is_starter else pairs.find_machine_id()
         if machine_id:  # A revoked machine is recognized, also if it joins with the key again.
             pair_id = pairs.make_pair_id(machine_id)
-            self.send("badge", badge=pairs.make_badge(pair_id, self._run_key))
+            self.send("badge", badge=pairs.make_badge(pair_id, self.key))
         offered = {*greeting["settings"], "pipeline.microbatches"}  # Their size may replace it.
         offered -= {by_name.KEPT_FILES, *by_name.list_facts()}
         differing = offered ^ {entry.name for entry in by_name.iter_settings()}
@@ -206,12 +205,10 @@ class Guest(Agent):
             self._claim = None
 
     def handle_ranks_started(self) -> None:
-        super().handle_ranks_started()
         if not self.offer.is_generation:
             self.wake_lock.acquire()
 
     def handle_run_ended(self, code: int) -> None:
-        super().handle_run_ended(code)
         # A script has files of its own, and a run that a signal has stopped is meant to go on.
         if self.is_starter or self.offer.script or code > 128:
             return

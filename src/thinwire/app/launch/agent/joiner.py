@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from thinwire.app.config import by_name
 from thinwire.app.config.requests import ArrangeRequest, from_json
+from thinwire.app.launch.agent import versions
 from thinwire.app.launch.agent.environment import Environment
 from thinwire.app.launch.agent.shard_holder import ShardHolder
 from thinwire.app.launch.failures import Failure
@@ -368,7 +369,9 @@ class Joiner(ShardHolder):
         return f"{advice} Behind a router, it needs a forwarded port, or a relay and --via"
 
     async def handshake(self) -> None:
-        greeting = await self.fetch_greeting()
+        greeting = await self.request("machine", host=self.environment.host)
+        for note in versions.compare_greeting(greeting, self.environment.read_wall_clock()):
+            self.on_say(note)
         self._pause_line = ""
         self.check_greeting(greeting)
         self.offer = parse_record(RunOffer, greeting)

@@ -24,14 +24,14 @@ from thinwire.app.launch.agent.guest import list_code
 from thinwire.app.launch.agent.joiner import Joiner
 from thinwire.app.launch.agent.offering import collect_inputs, make_setup
 from thinwire.app.launch.agent.port import (
-    Opening,
     describe_command,
+    has_trained_machines,
     open_port,
     print_awaited,
 )
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.finishing import report_and_export
-from thinwire.app.launch.job import Job
+from thinwire.app.launch.job import Job, Port
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.local.scratch import scratch_folder
 from thinwire.app.launch.messages import show_activity
@@ -40,7 +40,6 @@ from thinwire.app.launch.pairing.reception import Invitation, Reception
 from thinwire.app.launch.protocol.conversation import SILENT_S, read_clock
 from thinwire.app.launch.script import checks, entry_point
 from thinwire.app.launch.transfer import inputs, prefetch
-from thinwire.app.planning.resolve import device
 from thinwire.app.planning.resolve.resolve import Launcher, resolve
 from thinwire.app.runs import out_folder
 from thinwire.app.runs.earlier_options import EarlierOptions
@@ -69,10 +68,11 @@ def run_as_coordinator(job: Job) -> int:
     # Training has its status line already. The stdout of other jobs has only their results.
     activity = show_activity(True, "starting", is_verbose=False)
     with activity if job.stored_request else contextlib.nullcontext():
-        opening = open_port(job)
+        port = open_port(job)
+        job = dataclasses.replace(job, machines=port.machines)
         fields = describe_command(job, job.folder or job.config.out)
-        with running.register(running.Command(port=opening.port, **fields)) as update_record:
-            code, coordinator, setup = _coordinate(opening, update_record)
+        with running.register(running.Command(port=port.number, **fields)) as update_record:
+            code, coordinator, setup = _coordinate(job, port, update_record)
             _close_run(code, coordinator, setup, job)
     # The summary comes from here, since the traffic is known only at the end.
     if setup.folder is not None and coordinator.has_result and not code:
@@ -82,27 +82,25 @@ def run_as_coordinator(job: Job) -> int:
 
 
 def _coordinate(
-    opening: Opening, update_record: Callable[..., None]
+    job: Job, port: Port, update_record: Callable[..., None]
 ) -> tuple[int, Coordinator, Setup]:
     """Check the job, show the line for ``join``, and serve the machines until the run is over."""
-    job = opening.job
     config = job.config
     key = _choose_key(job)
     job.last.key = key
     out_folder.check_out_folder(config.out)
     if job.machines.via:
-        sockets.run(_check_relay(opening.point, job.machines.token, key))
+        sockets.run(_check_relay(port.point, job.machines.token, key))
     with waiting(console(config.json), "trying the device …"):
         processes.preload_modules(["numpy", "thinwire.app.launch.coordinator.scripts"])
         config = _resolve_config(config, job)
         preload_and_check(config, trains=not job.script)
     _check_job(config, job)
-    line = None if job.script else device.unused_gpu_note(config.device)
-    if line:
-        notify(line)
+    if not job.script:
+        preflight.warn_idle_device(config)
     with scratch_folder() as scratch, log_details(job.scratch or scratch):
         job = dataclasses.replace(job, scratch=job.scratch or scratch)
-        has_weights = opening.has_trained_machines
+        has_weights = has_trained_machines(job, port)
         fields = processes.run_in_fork(lambda: collect_inputs(config, job, has_weights))
         download = fields.pop("download")
         has_kernels = fields.pop("has_kernels")
@@ -116,20 +114,20 @@ def _coordinate(
         # Only a machine that trains a run gets all of its data.
         run_id = setup.offer.run if setup.folder else None
         title = _format_title(job, setup)
-        meeting = opening.describe_meeting()
-        invitation = Invitation(key, title, meeting, opening.point.typed, run_id or "")
-        key_offer = print_awaited(opening, invitation, has_kernels or bool(list_code(setup.offer)))
+        meeting = port.describe_meeting()
+        invitation = Invitation(key, title, meeting, port.point.typed, run_id or "")
+        key_offer = print_awaited(port, invitation, has_kernels or bool(list_code(setup.offer)))
         if config.parallel.elastic:
             notify("training is elastic: replicas may leave and join, and the others go on")
         desk = Reception(
             invitation,
-            opening.invited,
+            port.invited,
             lambda names: update_record(pairs=names),
             may_ask=not job.reads_stdin,
             key_offer=key_offer,
         )
         job.last.invited = desk.invited
-        code, coordinator = _run_coordinator(setup, job, opening, key, desk, download)
+        code, coordinator = _run_coordinator(setup, job, port, key, desk, download)
     if earlier and setup.folder and code == 2:
         earlier.restore()
     return code, coordinator, setup
@@ -159,7 +157,7 @@ def _format_title(job: Job, setup: Setup) -> str:
 def _run_coordinator(
     setup: Setup,
     job: Job,
-    opening: Opening,
+    port: Port,
     key: Key,
     desk: Reception,
     download: list[Any] | None,
@@ -171,9 +169,8 @@ def _run_coordinator(
     from thinwire.app.launch.coordinator.coordinator import Coordinator
     from thinwire.app.launch.coordinator.log import log_to_folder
 
-    _, _, listener, point = opening
-    host, port, *_ = listener.getsockname()
-    address = "127.0.0.1" if host in ("::", "0.0.0.0") else host, port
+    host = port.listener.getsockname()[0]
+    address = "127.0.0.1" if host in ("::", "0.0.0.0") else host, port.number
     folder = setup.folder or job.folder
     bug_report = BugReport(folder)
     coordinators = []  # It has to be made inside the event loop.
@@ -185,13 +182,13 @@ def _run_coordinator(
         coordinator = Coordinator(setup.offer.config, agent, lambda run: make_policy(run, setup))
         coordinators.append(coordinator)
         job.last.roster = coordinator.roster
-        server = coordinator.listen(listener, key)
+        server = coordinator.listen(port.listener, key)
         coordinator.revoked = desk.revoked
         coordinator.starting = desk.starting
         desk.open(server, lambda: _count_missing(coordinator, setup.nodes))
         if job.machines.via:
-            agent.relay = point.host, point.port
-            report = _make_relay_reporter(point)
+            agent.relay = port.point.host, port.point.port
+            report = _make_relay_reporter(port.point)
             sockets.spawn(
                 dialling.listen_via(agent.relay, job.machines.token, key, server.accept, report)
             )

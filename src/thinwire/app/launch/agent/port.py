@@ -14,7 +14,7 @@ import shlex
 import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from thinwire.app.config.address import (
     PORT,
@@ -26,7 +26,7 @@ from thinwire.app.config.address import (
 )
 from thinwire.app.config.config import ConfigError, LinkConfig
 from thinwire.app.config.quantities import get_ports
-from thinwire.app.launch.job import HeldPort, Job
+from thinwire.app.launch.job import Job, Port
 from thinwire.app.launch.machines import Machines
 from thinwire.app.launch.pairing import choosing, pairs
 from thinwire.app.launch.pairing.pairs import Pair
@@ -40,54 +40,24 @@ from thinwire.utils.console.screen import is_verbose, notify
 from thinwire.utils.console.words import counted, listed
 
 
-class Opening(NamedTuple):
-    """How the other machines reach a command.
-
-    Attributes:
-        job: The command, with the address or the relay that its paired machines dial.
-        invited: These pairs.
-        listener: The socket of its one port.
-        point: The address that other machines are told to dial.
-    """
-
-    job: Job
-    invited: Sequence[Pair]
-    listener: socket.socket
-    point: MeetingPoint
-
-    @property
-    def port(self) -> int:
-        return int(self.listener.getsockname()[1])
-
-    @property
-    def has_trained_machines(self) -> bool:
-        """Whether all awaited machines are pairs that have trained the run, and have its layers."""
-        need = _describe_need(self.job)
-        return sum(map(need.has_trained, self.invited)) >= need.count
-
-    def describe_meeting(self) -> dict[str, str]:
-        """Return the ``Pair.meeting`` of this command."""
-        machines = self.job.machines
-        if machines.via:
-            relay = parse(machines.via.lower(), "--via", may_be_here=True)
-            return {"via": relay.typed, "token": machines.token}
-        address = {"address": machines.address} if machines.address else {}
-        return {"listen": (machines.listen or str(self.port)).strip(), **address}
-
-
 @contextlib.contextmanager
-def hold_port(job: Job) -> Iterator[tuple[Opening, HeldPort]]:
+def hold_port(job: Job) -> Iterator[Port]:
     """Take a command's port before any slow work, until ``open_port`` needs it. Raises ConfigError.
 
     A command that trains also asks now whether a new pair may get its data, while its user is
     still there. Others don't know yet which data they send.
     """
-    opening = open_port(job, may_ask=job.stored_request is None)
-    with opening.listener, contextlib.ExitStack() as entry:
+    port = open_port(job, may_ask=job.stored_request is None)
+    with port.listener, port.entry:
         fields = describe_command(job, job.folder or job.config.out)
-        entry.enter_context(running.register(running.Command(port=opening.port, **fields)))
-        met, invited, listener, point = opening
-        yield opening, HeldPort(met.machines, invited, listener, point, entry)
+        port.entry.enter_context(running.register(running.Command(port=port.number, **fields)))
+        yield port
+
+
+def has_trained_machines(job: Job, port: Port) -> bool:
+    """Return whether all awaited machines are pairs that have trained the run, and have layers."""
+    need = _describe_need(job)
+    return sum(map(need.has_trained, port.invited)) >= need.count
 
 
 def describe_command(job: Job, folder: Path | str | None) -> dict[str, Any]:
@@ -100,7 +70,7 @@ def describe_command(job: Job, folder: Path | str | None) -> dict[str, Any]:
     }
 
 
-def open_port(job: Job, may_ask: bool = True) -> Opening:
+def open_port(job: Job, may_ask: bool = True) -> Port:
     """Choose the paired machines, and listen where they dial. Raises ConfigError.
 
     With ``may_ask``, the user is asked on a terminal before a new pair is chosen.
@@ -116,8 +86,7 @@ def open_port(job: Job, may_ask: bool = True) -> Opening:
     if invited and not (machines.address or machines.listen or machines.via):
         machines = _meet_as_paired(machines, invited[0])
     held = job.port and job.port.hand_over(machines)
-    listener, point = held or _open_listener(job.config.link, machines)
-    return Opening(dataclasses.replace(job, machines=machines), invited, listener, point)
+    return Port(machines, invited, *(held or _open_listener(job.config.link, machines)))
 
 
 def _describe_need(job: Job) -> choosing.Need:
@@ -173,15 +142,15 @@ def _explain_taken_port(host: str, ports: Sequence[int], error: OSError) -> str:
     return f"{line}; {advice}"
 
 
-def print_awaited(opening: Opening, invitation: Invitation, has_code: bool = False) -> str:
+def print_awaited(port: Port, invitation: Invitation, has_code: bool = False) -> str:
     """Name the paired machines, and show the line for others and what may keep them away.
 
     If the pairs suffice, return the message with that line instead of showing it, and else "".
     """
-    job, invited, _, point = opening
-    machines = job.machines
-    coming = [pair.name for pair in invited if invitation.is_dialled_by(pair)]
-    for pair in invited:
+    machines = port.machines
+    point = port.point
+    coming = [pair.name for pair in port.invited if invitation.is_dialled_by(pair)]
+    for pair in port.invited:
         employer = find_employer(pair)
         if employer is not None:
             outlook = "it comes after that"
@@ -209,7 +178,7 @@ def print_awaited(opening: Opening, invitation: Invitation, has_code: bool = Fal
         return ""
     others = counted(missing, "other machine") if missing else "others"
     notify(f"type on {others}: {command}")
-    line = None if machines.via else _reachability_warning(point, opening.port, machines)
+    line = None if machines.via else _reachability_warning(point, port.number, machines)
     if line:
         notify(f"note: {line}")
     if _has_borrowed_address(machines):

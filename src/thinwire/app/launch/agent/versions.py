@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from importlib import metadata
 from typing import Any
 
@@ -31,16 +31,12 @@ def get_versions() -> dict[str, str]:
     }
 
 
-def describe_code() -> dict[str, Any]:
-    """Return what ``compare_greeting`` reads of a greeting, beside its ``host`` and ``time``."""
-    return {"code": identify_own(), "versions": get_versions()}
+def describe_self(host: str, now: float) -> dict[str, Any]:
+    """Return the part of a coordinator's greeting that ``compare_greeting`` reads."""
+    return {"host": host, "time": now, "code": identify_own(), "versions": get_versions()}
 
 
-def compare_greeting(
-    greeting: Mapping[str, Any],
-    now: float,
-    format_mismatch: Callable[[str, str, str], str],
-) -> Iterator[str]:
+def compare_greeting(greeting: Mapping[str, Any], now: float) -> Iterator[str]:
     """Yield a note on each difference from the coordinator's machine.
 
     Raises:
@@ -54,10 +50,10 @@ def compare_greeting(
         if _parse_protocol(there) == _PROTOCOL:  # Then it names its commit in the same form.
             here += f" ({identify_own()})"
             there += f" ({Installation.from_json(greeting['code'])})"
-        difference = format_mismatch("thinwire", here, there)
+        difference = f"thinwire is {here} here and {there} on {greeting['host']}"
         raise ConfigError(f"{difference}{format_older(greeting)}; {_REMEDY}")
     if ours["torch"] != theirs["torch"]:
-        difference = format_mismatch("torch", ours["torch"], theirs["torch"])
+        difference = f"torch is {ours['torch']} here and {theirs['torch']} on {greeting['host']}"
         yield f"note: {difference}; that works if both give the same bytes"
     ahead = now - greeting["time"]
     if abs(ahead) > _CLOCK_S:
@@ -72,11 +68,12 @@ def _read_versions(greeting: Mapping[str, Any]) -> Any:
     return greeting.get("releases", greeting["versions"])
 
 
-def format_other_version(ours: str, theirs: str, host: str) -> str:
-    """Return the line for a paired machine, or one under torchrun, that has other code."""
+def format_other_version(ours: str, theirs: str, host: str, own_host: str = "") -> str:
+    """Return the line for a machine that has other code, where there is no coordinator."""
     order = _parse_protocol(ours) - _parse_protocol(theirs)
-    difference = f"thinwire is {ours} here and {printable(theirs[:_MAX_CHARS])} on {host}"
-    return f"{difference}{_format_older(order, 'this machine', host)}; {_REMEDY}"
+    place = f"on {own_host}" if own_host else "here"
+    difference = f"thinwire is {ours} {place} and {printable(theirs[:_MAX_CHARS])} on {host}"
+    return f"{difference}{_format_older(order, own_host or 'this machine', host)}; {_REMEDY}"
 
 
 def _parse_protocol(version: str) -> int:
@@ -90,7 +87,7 @@ def format_older(greeting: Mapping[str, Any]) -> str:
     order = _PROTOCOL - _parse_protocol(theirs)
     if not order:
         order = _compare_dates(identify_own(), Installation.from_json(greeting["code"]))
-    return _format_older(order, greeting.get("name", "this machine"), greeting["host"])
+    return _format_older(order, "this machine", greeting["host"])
 
 
 def _compare_dates(ours: Installation, theirs: Installation) -> int:

@@ -210,8 +210,8 @@ class Coordinator:
     def _build_greeting(self, machine: Machine) -> Mapping[str, Any]:
         greeting = self.policy.make_greeting(machine)
         LOG.info("%s has connected", machine.host)
-        machine_facts = {"host": self.environment.host, "time": self.environment.read_wall_clock()}
-        return {**greeting, **machine_facts, **versions.describe_code()}
+        own = versions.describe_self(self.environment.host, self.environment.read_wall_clock())
+        return {**greeting, **own}
 
     async def serve(self) -> None:
         """Serve until the run is over, and then send the exit code to all reachable machines."""

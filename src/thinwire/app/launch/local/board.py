@@ -13,7 +13,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from thinwire.app.config.address import MeetingPoint, find_address, is_here
@@ -45,9 +45,9 @@ class Card:
     Attributes:
         time: Its clock, which shows that it is alive.
         address: The IP address of its ranks, and ``port`` one at which others can try that.
-        line: What the first machine runs, and ``greeting`` its installation, until the ranks start.
+        line: What it has been asked to run, until the ranks start.
         shards: The ranks whose checkpoints it has.
-        is_ready: Whether it has compared its line and read its data, and waits for the order.
+        is_ready: Whether it has read its data, and waits for the order.
         order: On the first machine, the keys of those that take part, in the order of their ranks.
         stop_signal: The signal that has asked its ranks to save and stop.
         code: The exit code of its ranks, if they have ended without a ``failure``.
@@ -58,7 +58,6 @@ class Card:
     address: str = ""
     port: int = 0
     line: Line | None = None
-    greeting: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     shards: Sequence[int] = ()
     is_ready: bool = False
     order: Sequence[str] = ()
@@ -166,10 +165,15 @@ class Board:
         keys = [*dict.fromkeys([FIRST, *store.get(_KEYS).decode().split()[:_MAX_MACHINES]])]
         cards = dict(self.cards)  # A card is never taken away.
         for key, text in zip(keys, store.multi_get([f"{_KEYS}/{x}" for x in keys]), strict=True):
-            card = parse_record(Card, json.loads(text))
+            try:
+                card = parse_record(Card, json.loads(text))
+            except (ValueError, TypeError, RecursionError):
+                if key == FIRST:
+                    raise
+                continue  # Another release has written it, and says that it does not understand us.
             host = printable(card.host)
-            earlier = (cards[x] for x in keys[: keys.index(key)])
-            if any(other.host == host and not other.has_left for other in earlier):
+            earlier = cards.keys() & keys[: keys.index(key)]
+            if any(cards[x].host == host and not cards[x].has_left for x in earlier):
                 host += f" ({printable(card.address)})"
             if key not in self.cards or card.time != self.cards[key].time:
                 self._heard_at[key] = time.monotonic()

@@ -19,7 +19,6 @@ from pathlib import Path
 from thinwire.app.config.address import find_address, parse
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch import messages
-from thinwire.app.launch.agent import versions
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.comparing import check_same_line, describe_line
 from thinwire.app.launch.failures import Failure
@@ -67,15 +66,15 @@ class SameLine(Supervisor):
         config = job.config
         if config.link.ports is not None:
             raise ConfigError("gloo takes any ports; --link.ports is for thinwire start and join")
-        self._job = job
+        self._command = shell_line("thinwire", *job.words)
+        self._count = config.machines or 1
         self._config = config
         self._address = find_address(config.link.interface)
-        self._line = describe_line(config, job.request)
         self._order: Sequence[str] = ()
         self._notices: dict[object, str] = {}
         folders = filter(None, [job.folder, config.checkpoint.dir] if job.folder else [])
         shards = [rank for folder in folders for rank in rank_folders(Path(folder))]
-        card = Card(self._line.host, shards=shards)
+        card = Card(socket.gethostname(), line=describe_line(config, job.request), shards=shards)
         self._board = Board(parse(str(config.address)), config.link.interface, card)
 
     def meet_and_run(
@@ -99,7 +98,7 @@ class SameLine(Supervisor):
                 self._board.post(failure=failure)
             except (ValueError, OSError) as error:
                 failure = Failure(2, one_line(error))
-                self._board.post(failure=failure.add_host(self._line.host))
+                self._board.post(failure=failure.add_host(self._board.card.host))
             messages.print_exit_reason(f"error: {failure.reason}")
         if not reading.ended(0):  # Python can't shut down beside that thread.
             self.workers.close()
@@ -129,11 +128,8 @@ class SameLine(Supervisor):
             if board.error is not None:
                 self._explain_absence(board.error, reading)
             time.sleep(POLL_S)
-        if board.key == FIRST:
-            address = self._address or board.host
-            board.post(line=self._line, greeting=versions.describe_code())
-        else:
-            address = self._address or interfaces.address_towards(board.host) or interfaces.LOOPBACK
+        outward = board.host if board.key == FIRST else interfaces.address_towards(board.host)
+        address = self._address or outward or interfaces.LOOPBACK
         listener = sockets.listening(address, [0])
         board.post(address=address, port=listener.getsockname()[1])
         return listener
@@ -141,12 +137,11 @@ class SameLine(Supervisor):
     def _wait_for_order(self, reading: Background[Config]) -> Sequence[str]:
         """Return the order that the first machine posts. Raises ``_Ended`` or ConfigError."""
         board = self._board
-        is_compared = board.key == FIRST
         incomplete_at = time.monotonic()
         while not board.cards[FIRST].order:
             self._check_others()
-            is_compared = is_compared or self._compare(board.cards[FIRST])
-            if reading.ended(0) and reading.result() and is_compared:
+            if reading.ended(0):
+                reading.result()  # This raises its error.
                 board.post(is_ready=True)
             present = [k for k, x in board.cards.items() if not (x.has_left or board.is_silent(k))]
             if len(present) < self._count:
@@ -154,10 +149,6 @@ class SameLine(Supervisor):
             self._start_or_wait(present[: self._count], time.monotonic() - incomplete_at)
             time.sleep(POLL_S)
         return board.cards[FIRST].order
-
-    @property
-    def _count(self) -> int:
-        return self._config.machines or 1
 
     def _explain_absence(self, error: Exception, reading: Background[Config]) -> None:
         """Say why the first machine has not answered, or raise the error that ends the wait."""
@@ -174,38 +165,17 @@ class SameLine(Supervisor):
             )
         self._say("waiting", f"waiting for {point.host}: {reason} Type there: {self._command}")
 
-    @property
-    def _command(self) -> str:
-        return shell_line("thinwire", *self._job.words)
-
     def _check_others(self) -> None:
-        """Raise ``_Ended`` for a mistake on any machine, or if the first one has left."""
-        for key, card in self._board.cards.items():
+        """Raise an error for another line or a mistake on any machine, or if the first has left."""
+        cards = self._board.cards
+        for key, card in cards.items():
+            if cards[FIRST].line and card.line:
+                check_same_line(cards[FIRST].line, card.line)
             # After a signal, the same line may be typed there again.
             if card.failure and (card.failure.code < 128 or key == FIRST):
                 raise _Ended(_adopt_failure(card.failure))
         if self._board.is_gone:
-            raise _Ended(_blame_machine(self._board.cards[FIRST]))
-
-    def _compare(self, first: Card) -> bool:
-        """Compare this machine with the first, and return False if that is still loading."""
-        if first.line is None:
-            return False
-        own = self._board.cards[self._board.key].host
-        greeting = {**first.greeting, "host": first.host, "name": own, "time": first.time}
-
-        def format_mismatch(name: str, ours: str, theirs: str) -> str:
-            return f"{name} is {theirs} on {first.host} and {ours} on {own}"
-
-        try:
-            for note in versions.compare_greeting(greeting, time.time(), format_mismatch):
-                notify(printable(note))
-            check_same_line(first.line, dataclasses.replace(self._line, host=own))
-        except ConfigError as error:
-            raise _Ended(Failure(2, printable(str(error)))) from None
-        except (AttributeError, LookupError, TypeError):
-            raise ConfigError(f"what answers at {self._board.point} is no thinwire") from None
-        return True
+            raise _Ended(_blame_machine(cards[FIRST]))
 
     def _start_or_wait(self, keys: Sequence[str], waited_s: float) -> None:
         """Post the order if the machines of these ``keys`` are ready, or say what is missing."""
@@ -220,12 +190,12 @@ class SameLine(Supervisor):
             self._say("waiting", f"waiting for {listed(late)} to read the data")
         elif not late and self._board.key == FIRST and not self._board.card.order:
             order = order_machines(cards, self._config.nproc or 1)
-            self._board.post(order=order, line=None, greeting={})
+            self._board.post(order=order)
 
     def _take_place(self, order: Sequence[str]) -> None:
         """Become one of the machines of ``order``, if its ranks can reach all the others."""
         board = self._board
-        self._order = [key for key in order if key in board.cards][: self._count]
+        self._order = [key for key in order if key in board.cards]
         members = self._list_members()
         if board.key not in self._order:
             raise ConfigError(f"{listed([card.host for card in members])} are there already")
@@ -278,6 +248,7 @@ class SameLine(Supervisor):
     def wait_for_result(self) -> int | Failure:
         """Return the result on which all machines agree, once none of them has ranks any more."""
         board = self._board
+        board.post(line=None)  # All have compared it, and it is the largest part of a card.
         board.period_s = _RUNNING_POLL_S
         result = self._wait_for_own_ranks()
         board.period_s = POLL_S

@@ -62,8 +62,8 @@ def run_locally(job: Job) -> int:
     with WakeLock() if job.trains else contextlib.nullcontext():
         processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
         config = _resolve_and_check(job.config, job.request)
-        is_device_typed = any(word.startswith("--device") for word in job.words)
-        preflight.warn_idle_device(config, job.request, is_device_typed)
+        if job.trains:
+            preflight.warn_idle_device(config, any(x.startswith("--device") for x in job.words))
         modules = preflight.modules_to_preload(config)
         if processes.can_fork():
             with waiting(console(config.json), "loading libraries …"):

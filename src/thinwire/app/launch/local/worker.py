@@ -193,7 +193,7 @@ def _run_builtin_job(
         if job.contact is None:
             _dispatch_job(config, job, context, worker_dir)
             return
-        client = RankClient(config, rank, size, **vars(job.contact))
+        client = RankClient(config, rank, size, job.contact)
         coordinator = client if config.parallel.elastic else None
         connected = dataclasses.replace(
             context, rank=rank % size, init_group=client.init_group, coordinator=coordinator

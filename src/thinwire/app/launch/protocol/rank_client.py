@@ -7,11 +7,12 @@ import contextlib
 import itertools
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from thinwire.app.config.config import Config
 from thinwire.app.config.quantities import get_ports
+from thinwire.app.launch.offer import Contact
 from thinwire.app.launch.protocol.conversation import TICK_S, RpcEndpoint
 from thinwire.app.train.place import Roster
 from thinwire.network.tls import dialling, group, sockets
@@ -33,43 +34,26 @@ class RankClient:
         config: The run's settings.
         rank: The rank among all processes of the run.
         size: The size of its process group: all ranks, or those of its replica if that is elastic.
-        address: The host and port at which to reach the coordinator.
-        relay: The host and port at which ranks meet that can't reach each other.
-        key: The run's key.
-        host: The IP address at which the other ranks reach this one.
-        source: The IP address to dial from, or "" for any.
-        attempt: The number under which the coordinator has started this rank.
-        follows: Whether other replicas have the model.
+        contact: How to reach the coordinator and the other ranks.
         is_whole: Whether each rank holds the whole model, so that a roster has all ranks.
     """
 
     def __init__(
-        self,
-        config: Config,
-        rank: int,
-        size: int,
-        address: Sequence[Any],
-        relay: Sequence[Any],
-        key: str,
-        host: str,
-        source: str,
-        attempt: int,
-        follows: bool,
-        is_whole: bool = False,
+        self, config: Config, rank: int, size: int, contact: Contact, is_whole: bool = False
     ) -> None:
         self._size = size
         self._is_whole = is_whole
         self.slot, self._position = divmod(rank, size)
-        self.follows = follows
-        self._key = Key(key)
+        self.follows = contact.follows
+        key = Key(contact.key)
         self._timeout = config.pipeline.first_deadline
         ports = get_ports(config.link) or [0]
-        self.node = Node(self._key, (relay[0], relay[1]), host, ports, source)
+        self.node = Node(key, tuple(contact.relay), contact.host, ports, contact.source)
 
         async def dial_coordinator() -> _CoordinatorLink:
             conn = _CoordinatorLink(self.node)
-            dialling.Caller(conn.link, (address[0], address[1]), self._key, source)
-            conn.send("rank", attempt=attempt, rank=rank, card=self.node.info)
+            dialling.Caller(conn.link, tuple(contact.address), key, contact.source)
+            conn.send("rank", attempt=contact.attempt, rank=rank, card=self.node.info)
             return conn
 
         self._conn: _CoordinatorLink = self.node.run(dial_coordinator())

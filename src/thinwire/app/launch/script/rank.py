@@ -79,7 +79,7 @@ def _run_script(job: WorkerJob, rank: int, stop: ScriptStop) -> None:
     config = job.config
     program, *arguments = job.offer.script
     size = config.processes // config.parallel.data
-    client = RankClient(config, rank, size, **vars(job.contact), is_whole=True)
+    client = RankClient(config, rank, size, job.contact, is_whole=True)
     plugins.load_all(config.plugin, quiet=True)
     _set_environment(config, rank, Path(job.scratch or ""))
     if config.json:  # The summary is all that stdout has.
