@@ -23,9 +23,8 @@ from thinwire.app.cli import main
 from thinwire.app.cli.export import run as export
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.config import ConfigError
-from thinwire.app.export import publish
+from thinwire.app.export import patiently, publish
 from thinwire.app.export.export import export_local_copy
-from thinwire.app.launch import finishing
 from thinwire.app.planning.resolve import resuming
 from thinwire.app.runs import migration
 from thinwire.app.runs.stored_run import StoredRun
@@ -135,12 +134,12 @@ def test_a_run_that_can_pause_waits_for_disk_space_to_export(
     full = usage._replace(free=0)
     clock = SimpleNamespace(time=lambda: sum(waits), sleep=waits.append, strftime=str)
     monkeypatch.chdir(run)
-    monkeypatch.setattr(finishing, "time", clock)
+    monkeypatch.setattr(patiently, "time", clock)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: full if sum(waits) < full_s else usage)
     stored = migration.read_settings(run)
     config = by_name.build(stored | {"machines": machines, "pipeline.pause_limit": limit_s})
     with contextlib.nullcontext() if is_exported else pytest.raises(ConfigError, match="no room"):
-        finishing.export_patiently(config, run)
+        patiently.export_patiently(config, run)
     assert (run / "adapter").exists() == is_exported
     assert capsys.readouterr().out.count("waiting for disk space") == (machines > 1 and limit_s > 0)
 

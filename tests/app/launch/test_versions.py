@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import thinwire
+from thinwire.app.config.config import ConfigError
 from thinwire.app.launch.agent import versions
 from thinwire.app.launch.pairing import job_process
 from thinwire.utils.installation import Installation
@@ -29,10 +30,7 @@ def compare(theirs, **fields):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(versions, "identify_own", lambda: OURS)
         patch.setattr(versions, "get_versions", lambda: ours)
-        notes = versions.compare_greeting(
-            greeting, 0, lambda _, here, there, __: f"{here}, {there}"
-        )
-        return [*notes]
+        return [*versions.compare_greeting(greeting, 0)]
 
 
 def with_thinwire(version):
@@ -47,14 +45,14 @@ def test_the_same_source_of_another_or_an_unknown_commit_is_accepted(theirs):
 @pytest.mark.parametrize(
     ("theirs", "clause"),
     [
-        (OLDER, "bbbbbbbb of 2023-11-14 22:13 UTC); desk has the older one; install"),
+        (OLDER, "bbbbbbbb of 2023-11-14 22:13 UTC) on desk; desk has the older one; install"),
         (OLDER._replace(time=1_900_000_000), "; laptop has the older one; install"),
-        (OURS._replace(digest="3" * 64, is_modified=True), "to source 33333333); install"),
-        (Installation("3" * 64), "source 33333333 of an unknown commit); install"),
+        (OURS._replace(digest="3" * 64, is_modified=True), "to source 33333333) on desk; install"),
+        (Installation("3" * 64), "source 33333333 of an unknown commit) on desk; install"),
     ],
 )
 def test_other_code_is_refused_with_the_older_machine_if_that_is_known(theirs, clause):
-    with pytest.raises(versions.MismatchError) as refusal:
+    with pytest.raises(ConfigError) as refusal:
         compare(theirs)
     assert clause in str(refusal.value)
 
@@ -70,7 +68,7 @@ def test_other_code_is_refused_with_the_older_machine_if_that_is_known(theirs, c
     ids=["no protocol", "protocol 3", "a later protocol"],
 )
 def test_another_protocol_is_refused_with_the_name_of_the_older_machine(theirs, fields, older):
-    with pytest.raises(versions.MismatchError, match=f"; {older} has the older one; install the"):
+    with pytest.raises(ConfigError, match=f"; {older} has the older one; install the"):
         compare(theirs, **fields)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from thinwire.app.cli.arguments import merge_settings
 from thinwire.app.cli.run_options import DTYPE, extract_settings
 from thinwire.app.config import by_name, spelling
-from thinwire.app.config.choices import Arrangement, Recipe
+from thinwire.app.config.choices import Arrangement
 from thinwire.app.config.config import KINDS, PRETRAINED, ConfigError
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.launch.local import processes
@@ -26,11 +26,9 @@ from thinwire.app.runs import adapter_config, chat_setup, migration, run_exports
 from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.utils.console.screen import console, notify, waiting
-from thinwire.utils.units import bytes_text
 
 #: The options that decide what is loaded, and where.
 _OF_THE_MODEL = ("model.path", DTYPE, "device", "plugin")
-_WEIGHTS_SHARE = 0.8  # of a device's memory; caches and activations need the rest
 
 
 @contextlib.contextmanager
@@ -134,41 +132,16 @@ def _derive_settings(source: str, options: Mapping[str, Any], scores: bool) -> d
 
 
 def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of the first dtype that ``finetune`` would try, and that fits.
-
-    Each machine gets an equal share of the model, and is taken to have this one's memory.
-    """
+    """Return the settings of a dtype that fits, and say so if it is not the usual one."""
     config = by_name.build(values)
     is_joined = bool(options.keys() & {"via", "listen", "address", "with"})
     nodes = parse_nodes(options.get("nodes", "2" if is_joined else "1"))
     nproc = Arrangement.from_settings(extract_settings(dict(options))).nproc or 1
 
     def choose() -> dict[str, Any]:
-        from thinwire.app.planning.arrange.fitting import apply_recipe
-        from thinwire.app.planning.estimate.memory import device_capacity
-        from thinwire.app.planning.resolve.device import select_device
-        from thinwire.app.planning.resolve.dtypes import assume_sites, choose_dtypes
-        from thinwire.app.planning.resolve.resolve import resolve
-        from thinwire.app.tasks.registry import task_of
+        from thinwire.app.planning.arrange.inference_dtype import choose_dtype
 
-        resolved = resolve(config)
-        task_of(resolved).count_blocks(resolved)  # This reports a model that can't be built.
-        cards = {select_device(config.device, rank) for rank in range(nproc)}
-        capacity = nodes * sum(device_capacity(card) or 0 for card in cards)
-        recipe = Recipe(dtype=values.get(DTYPE), prefers_bf16=True)
-        trials = choose_dtypes(resolved, recipe, assume_sites(resolved, nodes))
-        for trial in trials:
-            model = task_of(resolved).build_model_before_data(apply_recipe(resolved, trial))
-            size, _ = (model and model.estimate_weight_size([0])) or (0, 0)
-            if recipe.dtype or not capacity or size <= _WEIGHTS_SHARE * capacity:
-                break
-        if size > capacity > 0 and not recipe.dtype:
-            raise ConfigError(
-                f"{config.model.path} takes {bytes_text(size)} even in {trial.dtype}, but there "
-                f"are {bytes_text(capacity)}; add machines with --nodes {nodes + 1}, or try it "
-                f"anyway with --model.dtype {trial.dtype}"
-            )
-        return {"settings": trial.settings, "is_first": trial is trials[0]}
+        return choose_dtype(config, values.get(DTYPE), nodes, nproc)
 
     with waiting(console(to_stderr=True), "examining the model …"):
         chosen = processes.run_in_fork(choose)

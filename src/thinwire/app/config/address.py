@@ -6,11 +6,13 @@ import contextlib
 import ipaddress
 import re
 import socket
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from thinwire.network import interfaces
 from thinwire.network.tls.sockets import is_loopback
 from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.words import listed
 
 PORT = 29500  # as torchrun's
 
@@ -104,3 +106,30 @@ def is_here(addresses: list[tuple[str, int]]) -> bool:
             probe.bind((address, 0))
             return True
     return False
+
+
+def find_own_address(point: MeetingPoint, interface: str | None) -> str:
+    """Return this machine's IP address that ``point`` means, or else "". Raises ConfigError."""
+    own = [target[0] for target in point.look_up("--address") if is_here([target])]
+    if not own:
+        return ""
+    candidates = _keep_reachable(own)
+    if not candidates:  # On Debian and Ubuntu, a machine's own name stands for 127.0.1.1.
+        candidates = _keep_reachable(address for _, address in interfaces.addresses())
+    if len(candidates) == 1:
+        return candidates[0]
+    named = find_address(interface)
+    if named in candidates:
+        return named
+    # A guess could open the port to another network than the one that the user means.
+    raise ConfigError(
+        f"--address {point.host} does not tell at which address this machine is to listen; write "
+        f"the one by which the others reach it (it has {listed(candidates or ['none'])})"
+    )
+
+
+def _keep_reachable(addresses: Iterable[str]) -> list[str]:
+    """Return the addresses that other machines can dial; those of IPv6 only if there is no IPv4."""
+    parsed = [ipaddress.ip_address(address) for address in dict.fromkeys(addresses)]
+    ipv4 = [str(x) for x in parsed if x.version == 4 and not x.is_loopback]
+    return ipv4 or [str(x) for x in parsed if not (x.is_loopback or x.is_link_local)]

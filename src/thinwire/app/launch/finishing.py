@@ -3,7 +3,7 @@
 The export is the last thing that a run does, and can still fail: the disk may be full, or the user
 may press Ctrl-C. No training is lost then, since the result is in the run's checkpoint.
 
-* ``report_and_export`` ends a run with a coordinator. ``export_patiently`` waits for disk space.
+* ``report_and_export`` ends a run with a coordinator.
 * ``hint_resume_on_abort`` adds the command that resumes the run to the message of a failure.
 * ``finish_export`` makes up for the export when that command is typed, if possible without
   starting any rank.
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,11 +24,9 @@ from thinwire.app.launch.messages import Phase, format_aborted, print_exit_reaso
 from thinwire.app.runs import kept_samples
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console import outcome
-from thinwire.utils.console.screen import console, say, show_torch_loading, waiting
-from thinwire.utils.console.words import is_disk_full, shell_line
+from thinwire.utils.console.screen import console, show_torch_loading
+from thinwire.utils.console.words import shell_line
 from thinwire.utils.signals import handle_signals, run_cleanups
-
-_RETRY_S = 20.0  # between attempts to export to a full disk
 
 
 def finish_export(job: Job, folder: Path) -> bool:
@@ -89,6 +86,7 @@ def finish_export(job: Job, folder: Path) -> bool:
 
 def report_and_export(config: Config, folder: Path, command: str, exported_step: int) -> None:
     """Show the summary of a complete run, and export it from the copy on this machine."""
+    from thinwire.app.export.patiently import export_patiently
     from thinwire.app.train.report import overview
 
     with hint_resume_on_abort(folder, command):
@@ -100,32 +98,6 @@ def report_and_export(config: Config, folder: Path, command: str, exported_step:
             export_patiently(config, folder, exported_step)
     if config.json:
         outcome.print_result(summary)
-
-
-def export_patiently(config: Config, folder: Path, exported_step: int = 0) -> None:
-    """Call ``export_local_copy``. If the disk is full, retry up to ``pipeline.pause_limit``."""
-    from thinwire.app.export import export
-
-    can_pause = (config.machines or 1) > 1  # A run on one machine fails at once.
-    limit_s = config.pipeline.pause_limit if can_pause else 0
-    screen = console(config.json)
-    paused_at: float | None = None
-    while True:
-        try:
-            export.export_local_copy(config, folder, exported_step)
-            return
-        except (ConfigError, OSError) as error:
-            remaining_s = limit_s
-            if paused_at is not None:
-                remaining_s = paused_at + limit_s - time.time()
-            if remaining_s <= 0 or not is_disk_full(error):
-                raise
-            if paused_at is None:  # Only the first failure is announced.
-                paused_at = time.time()
-                clock = time.strftime("%H:%M")
-                say(screen, f"thinwire: paused since {clock}; waiting for disk space: {error}")
-        with waiting(screen, "waiting for disk space …"):
-            time.sleep(min(_RETRY_S, remaining_s))
 
 
 @contextlib.contextmanager

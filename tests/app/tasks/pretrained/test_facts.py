@@ -5,7 +5,7 @@ import pytest
 from tests.app.train_line import read_arguments
 from tests.models import saved, todays
 from thinwire.app.config.config import ConfigError
-from thinwire.app.launch.preflight import check_inputs
+from thinwire.app.jobs.inputs import check_inputs
 from thinwire.app.planning.estimate.work import make_per_block_config
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.tasks.base import MicrobatchSpec, share_models

@@ -11,7 +11,7 @@ import pytest
 from tests.app.train_line import read_arguments
 from tests.models import saved
 from thinwire.app.config.config import ConfigError, ResolvedConfig
-from thinwire.app.launch.preflight import resolve_plan
+from thinwire.app.jobs.inputs import resolve_plan
 from thinwire.app.planning.resolve.consistency import complete_config
 
 LLAMA = {"model_type": "llama", "architectures": ["LlamaForCausalLM"], "num_hidden_layers": 2}

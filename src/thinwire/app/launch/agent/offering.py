@@ -22,7 +22,7 @@ from thinwire.app.config.requests import (
     StoredRunRequest,
     as_json,
 )
-from thinwire.app.launch import preflight
+from thinwire.app.jobs.inputs import check_inputs, resolve_plan
 from thinwire.app.launch.agent import kept_meeting
 from thinwire.app.launch.agent.port import (
     format_address_hint,
@@ -57,9 +57,9 @@ def collect_inputs(config: Config, job: Job, has_weights: bool = False) -> dict[
     if job.trains:
         run_data.keep_run_data(config, scratch, job.folder)
     if job.arrange_request:
-        config = preflight.check_inputs(config, scratch)
+        config = check_inputs(config, scratch)
     elif not (job.script or job.stored_request):
-        config = preflight.resolve_plan(ResolvedConfig.freeze(config), scratch, job.folder)
+        config = resolve_plan(ResolvedConfig.freeze(config), scratch, job.folder)
     elif job.stored_request and job.folder:
         config = _check_stored_job(config, job.stored_request, job.folder, scratch, has_weights)
     has_data = not isinstance(job.stored_request, GenerateRequest)

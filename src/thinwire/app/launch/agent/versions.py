@@ -87,7 +87,7 @@ def format_older(greeting: Mapping[str, Any]) -> str:
     order = _PROTOCOL - _parse_protocol(theirs)
     if not order:
         order = _compare_dates(identify_own(), Installation.from_json(greeting["code"]))
-    return _format_older(order, "this machine", greeting["host"])
+    return _format_older(order, greeting.get("name", "this machine"), greeting["host"])
 
 
 def _compare_dates(ours: Installation, theirs: Installation) -> int:

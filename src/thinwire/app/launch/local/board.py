@@ -7,25 +7,23 @@ those of the others meet in the same store. Each machine listens at a single add
 from __future__ import annotations
 
 import dataclasses
-import ipaddress
 import json
 import secrets
 import socket
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from thinwire.app.config.address import MeetingPoint, find_address, is_here
+from thinwire.app.config.address import MeetingPoint, find_own_address
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch.comparing import Line
 from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.protocol.conversation import SILENT_S
 from thinwire.app.launch.rendezvous import open_store
-from thinwire.network import interfaces
 from thinwire.network.tls import sockets
 from thinwire.utils.background import Background
-from thinwire.utils.console.words import listed, printable
+from thinwire.utils.console.words import printable
 from thinwire.utils.json_records import parse_record
 
 #: The key of the machine that serves the store. The others draw theirs.
@@ -87,7 +85,7 @@ class Board:
         self.point = point
         self.card = card
         self.cards: dict[str, Card] = {}
-        self.host = _find_own_address(point, interface)
+        self.host = find_own_address(point, interface)
         self.key = FIRST if self.host else secrets.token_hex(8)
         self.error: Exception | None = None
         self.period_s = POLL_S
@@ -191,30 +189,3 @@ def _serve_store(host: str, point: MeetingPoint) -> Any:
             f"same line run here already? Another port: --address {point.host}:{point.port + 100}"
         ) from None
     return open_store(host, point.port, _TIMEOUT_S, listener)
-
-
-def _find_own_address(point: MeetingPoint, interface: str | None) -> str:
-    """Return this machine's IP address that ``point`` means, or else "". Raises ConfigError."""
-    own = [target[0] for target in point.look_up("--address") if is_here([target])]
-    if not own:
-        return ""
-    candidates = _keep_reachable(own)
-    if not candidates:  # On Debian and Ubuntu, a machine's own name stands for 127.0.1.1.
-        candidates = _keep_reachable(address for _, address in interfaces.addresses())
-    if len(candidates) == 1:
-        return candidates[0]
-    named = find_address(interface)
-    if named in candidates:
-        return named
-    # A guess could open the port to another network than the one that the user means.
-    raise ConfigError(
-        f"--address {point.host} does not tell at which address this machine is to listen; write "
-        f"the one by which the others reach it (it has {listed(candidates or ['none'])})"
-    )
-
-
-def _keep_reachable(addresses: Iterable[str]) -> list[str]:
-    """Return the addresses that other machines can dial; those of IPv6 only if there is no IPv4."""
-    parsed = [ipaddress.ip_address(address) for address in dict.fromkeys(addresses)]
-    ipv4 = [str(x) for x in parsed if x.version == 4 and not x.is_loopback]
-    return ipv4 or [str(x) for x in parsed if not (x.is_loopback or x.is_link_local)]

@@ -23,6 +23,7 @@ from thinwire.app.config.requests import (
     as_json,
     is_training,
 )
+from thinwire.app.jobs.inputs import resolve_plan
 from thinwire.app.launch import messages, preflight
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure, Remedy
@@ -130,7 +131,7 @@ def _run_at_address(workers: Workers, job: Job, config: ResolvedConfig, scratch:
 def _resolve_plan(job: Job, config: ResolvedConfig, scratch: Path, is_first: bool = True) -> Config:
     if job.stored_request:  # Its ranks read the data.
         return config
-    return preflight.resolve_plan(config, scratch, job.folder, is_first)
+    return resolve_plan(config, scratch, job.folder, is_first)
 
 
 def _run_job(supervisor: Supervisor, job: Job, scratch: Path, config: Config) -> int:
