@@ -1,5 +1,7 @@
 """Parse the commands that use a stored run, without launching them."""
 
+from pathlib import Path
+
 from thinwire.app.cli import eval as eval_command
 from thinwire.app.cli import generate
 from thinwire.app.runs import inference_settings
@@ -14,5 +16,6 @@ def parse_eval_args(arguments):
 def parse_generate_args(arguments):
     """Return the settings, the run's folder and the request of ``thinwire generate``."""
     options = generate._parse_options(arguments)
-    values, folder, request = generate._build_request(options, generate._DEFAULTS)
+    values, request = generate._build_request(options, generate._DEFAULTS)
+    folder = Path(options["run"])
     return generate._load_config(folder, values, request), folder, request

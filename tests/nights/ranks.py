@@ -97,7 +97,7 @@ class Workers(contextlib.AbstractContextManager, RpcEndpoint):
         self.send("rank", attempt=job.contact.attempt, rank=job.first_rank, card=card)
         self.command.night.find_group(self).members[job.first_rank] = self
 
-    def on_cards(self, own, others, store):
+    def on_cards(self, own, others):
         self.is_introduced = True
 
     def poll_ended(self, grace_s):

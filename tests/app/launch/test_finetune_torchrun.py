@@ -9,6 +9,7 @@ import time
 from functools import partial
 
 import pytest
+import torch.distributed as dist
 
 from tests import forks
 from tests.app.launch.hosts import hosts
@@ -16,7 +17,7 @@ from tests.app.launch.test_finetune import SHORT, assert_peft_reads_the_trained_
 from tests.models import saved
 from tests.ports import reserve_port
 from thinwire.app.cli import main
-from thinwire.app.launch.rendezvous import Rendezvous, open_store
+from thinwire.app.launch.rendezvous import Rendezvous
 from thinwire.app.runs import run_folder
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, SAMPLES
 from thinwire.app.runs.metrics import read_metrics
@@ -167,7 +168,7 @@ def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(sig
     timeout = f"--pipeline.first-deadline={60 if signum else 6}"
     with start_rank(0, tmp_path, port, timeout) as first:
         # It agrees with all that the first rank says, but never gets as far as gloo.
-        slow_rank = Rendezvous(open_store("127.0.0.1", port, 60), 1, 2, verbose=False)
+        slow_rank = Rendezvous(dist.TCPStore("127.0.0.1", port, 2), 1, 2, verbose=False)
         slow_rank.meet(60)
         for name in ("given", "settings"):
             slow_rank.gather(name, slow_rank._store.get(f"{name}/0").decode())
