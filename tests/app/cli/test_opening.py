@@ -1,5 +1,7 @@
 """The opening of commands: what they show first, and how often they import their libraries."""
 
+import contextlib
+import itertools
 import os
 import re
 import socket
@@ -18,6 +20,7 @@ from thinwire.app.launch.agent.port import open_port
 from thinwire.app.launch.job import Job
 from thinwire.app.launch.local import processes
 from thinwire.app.launch.machines import Machines
+from thinwire.network.tls.key import Key
 from thinwire.utils import running
 from thinwire.utils.console import details, screen
 from thinwire.utils.console.words import Detail, Status
@@ -97,19 +100,56 @@ def home(tmp_path_factory):
     ids=lambda words: words[0],
 )
 def test_a_command_shows_its_status_before_it_imports_torch_once(home, words):
+    with start_profiled(words, home) as command:
+        log, _ = command.communicate("red is warm\n", timeout=200)
+    assert command.returncode == 0, log[-2000:]
+    assert_imported_once(log)
+
+
+@pytest.mark.long
+def test_a_server_imports_torch_once(home):
+    with start_profiled(["serve", "one", "--port=0"], home) as server:
+        log = "".join(itertools.takewhile(lambda line: "serving " not in line, server.stdout))
+        assert server.poll() is None, log[-2000:]
+    assert_imported_once(log)
+
+
+@pytest.mark.long
+def test_both_machines_of_a_job_import_torch_once(home, monkeypatch):
+    monkeypatch.setenv("THINWIRE_KEY", Key().text)
+    address = f"127.0.0.1:{reserve_port()}"
+    words = ["eval", "one", "--nodes=2", f"--address={address}", f"--listen={address}"]
+    with (
+        start_profiled(words, home) as first,
+        start_profiled(["join", address], home) as second,
+        ThreadPoolExecutor() as pool,
+    ):
+        for log, _ in pool.map(lambda x: x.communicate(timeout=200), (first, second)):
+            assert_imported_once(log)
+        assert (first.returncode, second.returncode) == (0, 0)
+
+
+@contextlib.contextmanager
+def start_profiled(words, folder):
+    """Yield the process of a command whose output lists its imports."""
     # Without these, numpy starts a thread for each core, as it does for a user.
     environment = {name: x for name, x in os.environ.items() if not name.endswith("_NUM_THREADS")}
-    log = subprocess.run(
+    with subprocess.Popen(
         [sys.executable, "-m", "thinwire", *words],
-        cwd=home,
+        cwd=folder,
         env=environment | {"PYTHONPROFILEIMPORTTIME": "1"},
-        input="red is warm\n",
+        stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        check=True,
-        timeout=200,
-    ).stdout
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def assert_imported_once(log):
     # Python lists only the modules of import statements, so these stand for their packages.
     modules = ["torch.utils.data", "transformers.utils.import_utils"]
     assert re.findall(rf"^import time:.*\| +({'|'.join(modules)})$", log, re.MULTILINE) == modules

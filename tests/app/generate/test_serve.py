@@ -128,7 +128,12 @@ class ScriptedGenerator:
 
 def serve_script(*words):
     """Run the command, with scripted ranks in its own process and a queue of two."""
-    launcher.launch = lambda *_: answer_orders(ScriptedGenerator(), True, CONTEXT)
+
+    def launch(job):
+        job.on_started()
+        return answer_orders(ScriptedGenerator(), True, CONTEXT)
+
+    launcher.launch = launch
     engine._MAX_WAITING = 2
     http_server._KEEP_ALIVE_S = 0.2
     return forks.command(("serve", "model", "--port=0", *words))

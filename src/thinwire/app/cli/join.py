@@ -83,7 +83,9 @@ def _join_once(
         _prepare_for_any_job()
     key = keys.read_typed_key(options.key)
     with show_torch_loading(to_stderr=False):
-        from thinwire.app.launch.agent import joining
+        # This loads numpy without its threads, so that this process can fork.
+        processes.preload_modules(["numpy", "thinwire.app.launch.agent.joining"])
+    from thinwire.app.launch.agent import joining
 
     if not options.job:
         return joining.join_run(point, key, values, script_args)

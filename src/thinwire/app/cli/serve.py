@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import ipaddress
 import json
 import os
 import secrets
 import socket
+import threading
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -109,7 +111,8 @@ def _open_listener(host: str, port: int | None, api_key: str) -> socket.socket:
 @lasting()
 def _serve(endpoint: _Endpoint, job: Job) -> int:
     """Answer requests while the ranks run, and start these again whenever they have failed."""
-    engine = _start_server(endpoint, job)
+    engine, thread = _open_server(endpoint, job)
+    job = dataclasses.replace(job, on_started=functools.cache(thread.start))  # only the first time
     retries = Backoff(_FIRST_RETRY_S, _LAST_RETRY_S)
     while True:
         loads = engine.loads
@@ -130,7 +133,7 @@ def _serve(endpoint: _Endpoint, job: Job) -> int:
         time.sleep(retries.due_at)
 
 
-def _start_server(endpoint: _Endpoint, job: Job) -> Engine:
+def _open_server(endpoint: _Endpoint, job: Job) -> tuple[Engine, threading.Thread]:
     from thinwire.app.generate.conversation import choose_system_prompt
     from thinwire.app.generate.generate import choose_sampling, prepare_generation
     from thinwire.app.generate.serving.engine import Engine
@@ -150,6 +153,8 @@ def _start_server(endpoint: _Endpoint, job: Job) -> Engine:
     request = job.request
     assert isinstance(request, GenerateRequest)
     assert job.folder is not None
+    # One prompt at a time needs none of its threads, which would keep this process from forking.
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
     plugins.load_all(job.config.plugin, quiet=True)
     generation = prepare_generation(job.config, job.folder, request)
     asker = get_asker(generation)
@@ -158,5 +163,4 @@ def _start_server(endpoint: _Endpoint, job: Job) -> Engine:
     served = ServedModel(job.folder.resolve().name, asker, sampling, request.tokens)
     engine = Engine(job.last.find_lost_machine, announce)
     server = Server(served, engine, endpoint.api_key)
-    server.start(endpoint.listener)
-    return engine
+    return engine, server.open(endpoint.listener)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -105,6 +105,7 @@ class Job:
         retries: Whether a run on one machine goes on after any failure that may pass.
         is_finished: Whether only the export was missing, which has been written now.
         port: The port that the command has taken in its opening.
+        on_started: Is called once this process forks no more workers, and so may have threads.
         last: Is updated with the key and the machines, and gives its key to a later launch.
     """
 
@@ -121,6 +122,7 @@ class Job:
     retries: bool = False
     is_finished: bool = False
     port: Port | None = None
+    on_started: Callable[[], None] = lambda: None
     last: LastMeeting = dataclasses.field(default_factory=LastMeeting)
 
     @property

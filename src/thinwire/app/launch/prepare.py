@@ -1,7 +1,7 @@
 """Turns the request of ``finetune``, ``train`` or ``start`` into a job, for a new or a stored run.
 
-``_resume_run`` is the one function that resumes. It has no need to load a checkpoint: the ranks do
-that, when their job names a folder.
+``_resume_run`` is the one function that decides how a stored run goes on. The ranks then load its
+checkpoint, since their job names its folder.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from thinwire.utils.lock import FolderInUseError, FolderLock
 
 @dataclass(frozen=True)
 class Preset:
-    """The defaults by which ``finetune`` differs from ``train`` and ``start``.
+    """The defaults by which ``finetune`` differs from ``train`` and ``start``. It also retries.
 
     Attributes:
         choose_recipe: Is given the settings, a folder for the data, and the number of machines.
@@ -139,9 +139,8 @@ def _is_joined(request: RunRequest, folder: Path | None) -> bool:
     # A run that others could join may begin with one machine: in elastic training, or if its
     # arrangement has left the others out. The line that it prints still says how to meet.
     was_joinable = RunInfo.read_if_any(folder).meeting is not None
-    has_address = settings.get("address") or {machines.via, machines.listen, machines.paired} - {
-        None
-    }
+    options = machines.via, machines.listen, machines.paired
+    has_address = settings.get("address") or any(option is not None for option in options)
     # One that has gone on without the others takes them back.
     has_shrunk = stored.get("machines") == 1 and "parallel.sampling" in stored
     return was_joinable and bool(has_address or has_shrunk or settings.get("parallel.elastic"))
@@ -253,12 +252,12 @@ def _resume_run(request: RunRequest, folder: Path) -> Job:
         if first is not None:  # The run was stopped before its machines were measured.
             return replace(job, config=first.compose_survey(), request=job.request or first)
     stored = by_name.build(StoredRun(folder).read_values("--resume "))
-    change = rearranging.choose_change(
-        folder, stored, typed, request.machines.nodes, machines.arrange
-    )
+    typed_nodes = request.machines.nodes  # Only a number that the user gives changes the run's.
+    change = rearranging.choose_change(folder, stored, typed, typed_nodes, machines.arrange)
     job = replace(job, rearranging=change)
     log = notify if peers.is_first else None
-    config = load_to_resume(folder, _list_changes(job, stored), peers.world_size, log)
+    with processes.limit_import_overhead():  # Checking some settings imports torch.
+        config = load_to_resume(folder, _list_changes(job, stored), peers.world_size, log)
     job = replace(job, config=config)
     outcome.expect(config.json and not job.is_doctor)  # The stored settings may ask for it too.
     if peers.is_first and finish_export(job, folder):
@@ -266,9 +265,8 @@ def _resume_run(request: RunRequest, folder: Path) -> Job:
     if job.measures_again and not machines.is_joined:  # A coordinator asks for that by itself.
         given, home = rearranging.add_resume(folder, config, replace(typed, arrange="auto"))
         again = rearranging.make_request(config, given, home, None, typed)
-        return replace(
-            job, config=replace(again.compose_survey(), given=config.given), request=again
-        )
+        survey = replace(again.compose_survey(), given=config.given)
+        return replace(job, config=survey, request=again)
     return job
 
 
@@ -282,7 +280,8 @@ def _list_changes(job: Job, stored: Config) -> dict[str, Any]:
         return changes
     changes["address"] = JOINED
     changes["machines"] = (stored.machines or 1) if job.measures_again else job.machines.nodes
-    if changes.setdefault("parallel.elastic", rearranging.was_elastic(stored)) and stored.machines:
+    changes.setdefault("parallel.elastic", rearranging.was_elastic(stored))
+    if changes["parallel.elastic"] and stored.machines:
         replicas = changes.get("parallel.data", stored.parallel.data)  # Some slots may stay free.
         changes["machines"] = replicas * max(1, stored.machines // stored.parallel.data)
     return changes

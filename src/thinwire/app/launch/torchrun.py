@@ -16,7 +16,7 @@ from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.job import Job
 from thinwire.app.launch.launch_record import record_launch
 from thinwire.app.launch.local import worker
-from thinwire.app.launch.local.scratch import delete_at_end, scratch_folder
+from thinwire.app.launch.local.scratch import scratch_folder
 from thinwire.app.launch.messages import print_exit_reason, torchrun_resume_command
 from thinwire.app.launch.peers import TorchrunPeers
 from thinwire.app.launch.rendezvous import open_rendezvous
@@ -83,10 +83,11 @@ def run_rank(job: Job, peers: TorchrunPeers) -> int:
         config=config if job.trains else None,
     )
     stop.install_handlers()
+    job.on_started()
 
     def run_job() -> None:
         # The handlers above, and the end of a failed rank, skip the cleanup of the command.
-        with delete_at_end(job.scratch) if job.scratch else scratch_folder() as scratch:
+        with scratch_folder(job.scratch) as scratch:
             peers.rendezvous.meet(config.pipeline.first_deadline)
             with WakeLock() if local_rank == 0 and job.trains else contextlib.nullcontext():
                 _check_and_run(job, peers, context, scratch)

@@ -52,11 +52,11 @@ class Server:
         base = f"{_BASE}-model" if name == _BASE else _BASE
         return [name, base] if self._engine.has_base else [name]
 
-    def start(self, listener: socket.socket) -> None:
-        """Begin to answer. The thread ends with the process."""
+    def open(self, listener: socket.socket) -> threading.Thread:
+        """Listen, and return the thread that answers once it is started, until the process ends."""
         loop = sockets.new_loop()
         loop.run_until_complete(self._open(listener))
-        threading.Thread(target=loop.run_forever, name="thinwire-server", daemon=True).start()
+        return threading.Thread(target=loop.run_forever, name="thinwire-server", daemon=True)
 
     async def _open(self, listener: socket.socket) -> None:
         await self._engine.listen()

@@ -65,6 +65,7 @@ def run_as_coordinator(job: Job) -> int:
     Raises:
         ConfigError: A setting or an input is invalid.
     """
+    job.on_started()  # A server answers while it waits for the machines.
     # Training has its status line already. The stdout of other jobs has only their results.
     activity = show_activity(True, "starting", is_verbose=False)
     with activity if job.stored_request else contextlib.nullcontext():

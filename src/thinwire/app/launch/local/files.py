@@ -20,9 +20,9 @@ PHASE = "phase.json"
 FAILURE = "error-{}.json"
 REPORTS = "reports.jsonl"
 CRASH = "crash-{}"
-CONVERSED = "conversed"
+CONVERSED = "conversed"  # A chat has begun to read messages.
 IDLE = "idle-{}"
-PRINTED = "printed"
+PRINTED = "printed"  # A worker prints the one document of ``--json``.
 STOPPED = "stopped.json"
 ANSWERING = "answering"
 ARRANGED = "arranged.json"
@@ -44,16 +44,10 @@ def write_stopped(scratch: Path, stopped: Stopped) -> None:
         write_json(scratch / STOPPED, {"step": stopped.step, "steps": stopped.steps})
 
 
-def mark_json_printed(scratch: Path) -> None:
-    """Tell the starting process that a worker prints the one document of ``--json``."""
+def mark(path: Path) -> None:
+    """Tell the starting process of the event that an empty file stands for."""
     with contextlib.suppress(OSError):
-        (scratch / PRINTED).touch()
-
-
-def mark_conversation(scratch: Path) -> None:
-    """Tell the starting process that a chat begins to read messages."""
-    with contextlib.suppress(OSError):
-        (scratch / CONVERSED).touch()
+        path.touch()
 
 
 def write_report(scratch: Path, report: Report) -> None:

@@ -69,6 +69,7 @@ class SameLine(Supervisor):
         self._command = shell_line("thinwire", *job.words)
         self._count = config.machines or 1
         self._config = config
+        self.format_resume_command = lambda folder: messages.resume_command(folder, config.address)
         self._address = find_address(config.link.interface)
         self._order: Sequence[str] = ()
         self._notices: dict[object, str] = {}
@@ -232,9 +233,6 @@ class SameLine(Supervisor):
             raise _Ended(Failure(2, printable(reason))) from None
 
     # While the ranks run.
-
-    def format_resume_command(self, folder: Path) -> str:
-        return messages.resume_command(folder, self._config.address)
 
     def run(self, job: WorkerJob) -> int | Failure:
         board = self._board

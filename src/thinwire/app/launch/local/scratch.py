@@ -13,21 +13,13 @@ from thinwire.utils.signals import clean_up_on_signal
 
 
 @contextlib.contextmanager
-def scratch_folder() -> Iterator[Path]:
-    """Yield a new folder that is deleted afterwards, also if a signal ends the process at once."""
-    with (
-        tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as name,
-        delete_at_end(Path(name)) as folder,
-    ):
+def scratch_folder(folder: Path | None = None) -> Iterator[Path]:
+    """Yield a new folder, or the given one, which is deleted afterwards, and also on a signal."""
+    with contextlib.ExitStack() as stack:
+        if folder is None:
+            temporary = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
+            folder = Path(stack.enter_context(temporary))
+        delete = functools.partial(shutil.rmtree, folder, ignore_errors=True)
+        stack.callback(delete)
+        stack.enter_context(clean_up_on_signal(delete))  # which may end the process at once
         yield folder
-
-
-@contextlib.contextmanager
-def delete_at_end(folder: Path) -> Iterator[Path]:
-    """Yield ``folder``, and delete it afterwards or on a signal."""
-    delete = functools.partial(shutil.rmtree, folder, ignore_errors=True)
-    try:
-        with clean_up_on_signal(delete):
-            yield folder
-    finally:
-        delete()

@@ -76,6 +76,7 @@ def run_locally(job: Job) -> int:
             Workers(config, modules, config.parallel.keep_going) as workers,
             log_details(job.scratch or workers.scratch),
         ):
+            job.on_started()
             return _run_workers(workers, job, config, job.scratch or workers.scratch)
 
 

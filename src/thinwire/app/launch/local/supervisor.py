@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
 
 from thinwire.app.launch.bug_report import BugReport
 from thinwire.app.launch.failures import Failure, format_restart
 from thinwire.app.launch.local.workers import Workers
 from thinwire.app.launch.messages import (
+    Command,
     format_aborted,
     print_exit_reason,
     resume_command,
@@ -43,6 +43,7 @@ class Supervisor:
     def __init__(self, workers: Workers, bug_report: BugReport) -> None:
         self.workers = workers
         self.bug_report = bug_report
+        self.format_resume_command: Command = resume_command
         self._distrusts_kernels = False
 
     def run(self, job: WorkerJob) -> int | Failure:
@@ -80,10 +81,6 @@ class Supervisor:
             self.keep_reports()
             time.sleep(_POLL_S)
         return self.workers.collect_result()
-
-    def format_resume_command(self, folder: Path) -> str:
-        """Return the command that resumes the run in ``folder``."""
-        return resume_command(folder)
 
     def run_or_fall_back(self, job: WorkerJob) -> int | Failure:
         """Run a job that stores nothing, and once more if plain torch may avoid its failure."""

@@ -170,7 +170,7 @@ def _run_builtin_job(
         report_failure=files.make_failure_writer(worker_dir, rank),
         reporter=Reporter(partial(files.write_report, worker_dir)),
         resume_command=resume_line,
-        on_result=partial(files.mark_json_printed, worker_dir),
+        on_result=partial(files.mark, worker_dir / files.PRINTED),
         stop=Stop(write_phase, reports_stop=local_rank == 0),
         memory_options=task_of(config).memory_options,
         config=config if job.request is None else None,
@@ -182,7 +182,7 @@ def _run_builtin_job(
         defer_stop=partial(files.write_stopped, worker_dir) if job.defers_stop else None,
         shows_overview=job.opens,
         answering=worker_dir / files.ANSWERING,
-        on_conversation=partial(files.mark_conversation, worker_dir),
+        on_conversation=partial(files.mark, worker_dir / files.CONVERSED),
     )
     attach_stop(context.stop)
     # The starter passes an interrupt on. Some supervisors send SIGTERM to all processes at once.
