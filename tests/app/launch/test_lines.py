@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
+import sys
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -106,6 +109,38 @@ def test_a_wrong_address_is_told_where_it_was_typed(office: Host, cloud: Host) -
     cloud.start("train", "run.toml", "--address", "offic")
     cloud.shows("--address offic: this machine knows no such name; write the IP address")
     office.shows("thinwire: office waits for 1 more machine; type there: ")
+
+
+@pytest.mark.long
+def test_another_command_at_the_port_is_told_in_one_line(office: Host, cloud: Host) -> None:
+    office.start("start", "run.toml", "--out=other")
+    office.shows("thinwire join")
+    # A new process, since torch reads its log level when it is imported.
+    cloud.run(partial(os.execv, sys.executable, [sys.executable, "-m", "thinwire", *LINE]))
+    ended(cloud, code=2)
+    fault = "what answers at office port 29500 is not the same command"
+    assert cloud.shown == f"thinwire: error: {fault}; name another port\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
+def test_the_first_machine_says_why_the_other_has_ended(
+    office: Host, cloud: Host, signum: int
+) -> None:
+    slow = f"--out=run-{signum}", "--steps=500", "--link.latency=200ms", "--link.rate=10mbit"
+    _, second = (host.start(*LINE, *slow) for host in (office, cloud))
+    metrics = office.folder / f"run-{signum}/metrics.jsonl"
+    while not (metrics.exists() and '"loss"' in metrics.read_text()):
+        assert second.poll() is None, cloud.shown
+        time.sleep(0.05)
+    second.send_signal(signum)
+    if signum == signal.SIGKILL:
+        (line,) = ended(office, code=1)
+        assert line.startswith("thinwire: error: cloud: it was ended, or its network is down")
+        return
+    for line in ended(office, cloud, code=130):
+        assert line.endswith(f"thinwire train --resume run-{signum} --address office")
+    assert "cloud (rank 1) stops the run, since it has received SIGTERM" in office.shown
 
 
 def test_a_signal_ends_one_that_waits_and_the_other_waits_on(office: Host, cloud: Host) -> None:

@@ -32,7 +32,6 @@ POLL_S = 0.05
 _KEYS = "machines"
 _MAX_MACHINES = 4096  # that are read; anybody can add one
 _REDIAL_S = 0.5
-_TIMEOUT_S = 2 * SILENT_S  # of a connection, after which it is made again
 _LINGER_S = 2.0  # for the other machines to dial, and to read the last card
 
 
@@ -133,7 +132,7 @@ class Board:
                 target = self.host or self.point.host, self.point.port
                 with socket.create_connection(target, _LINGER_S) as probe:
                     self.host = probe.getpeername()[0]
-                self._exchange_cards(open_store(self.host, self.point.port, _TIMEOUT_S))
+                self._exchange_cards(open_store(self.host, self.point.port, SILENT_S))
                 return
             except (OSError, RuntimeError, ValueError, TypeError, RecursionError) as error:
                 self.error = error
@@ -188,4 +187,4 @@ def _serve_store(host: str, point: MeetingPoint) -> Any:
             f"port {point.port} of this machine can't be used ({sockets.reason(error)}); does the "
             f"same line run here already? Another port: --address {point.host}:{point.port + 100}"
         ) from None
-    return open_store(host, point.port, _TIMEOUT_S, listener)
+    return open_store(host, point.port, SILENT_S, listener)

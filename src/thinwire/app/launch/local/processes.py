@@ -31,9 +31,9 @@ from thinwire.utils.console.streams import erase_on_output
 
 _POLL_S = 0.01
 _ENDING_S = 2.0  # for a thread to end
-#: CUDA's allocator warns whenever it has to empty its cache, which is usual on a full card. torch's
-#: store warns of a lost connection, and of every machine whose own address has no name.
-_QUIET_TORCH = {"TORCH_CPP_LOG_LEVEL": "ERROR"}
+#: numpy and torch read these when they are imported. torch's store would log a stack of C++ beside
+#: each of its exceptions, and warn of every machine whose own address has no name.
+_IMPORT_VARIABLES = {"OPENBLAS_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "FATAL"}
 _THREADS = Path("/proc/self/task")
 
 
@@ -42,10 +42,10 @@ def limit_import_overhead() -> Iterator[None]:
     """Keep imports within the block from starting BLAS threads and from collecting garbage.
 
     With the threads of numpy's and scipy's BLAS, this process could not fork. Garbage collection
-    takes a fifth of the time of an import. torch also reads its log level at that time.
+    takes a fifth of the time of an import.
     """
     with contextlib.ExitStack() as stack:
-        for name, value in {"OPENBLAS_NUM_THREADS": "1", **_QUIET_TORCH}.items():
+        for name, value in _IMPORT_VARIABLES.items():
             if name not in os.environ:
                 os.environ[name] = value
                 stack.callback(os.environ.pop, name)
@@ -313,7 +313,10 @@ def start_worker(
     command = [sys.executable, *unbuffered, "-m", "thinwire", *argv]
     # Ctrl-C reaches all processes of a console on Windows, except those in a group of their own.
     flags = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
-    environment = dict(os.environ) if target is None else _QUIET_TORCH | os.environ
+    environment = os.environ.copy()
+    if target is not None:
+        # CUDA's allocator warns whenever it has to empty its cache, which is usual on a full card.
+        environment.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
     start: Callable[..., subprocess.Popen[Any]] = functools.partial(
         subprocess.Popen, command, stdin=subprocess.PIPE, creationflags=flags, env=environment
     )

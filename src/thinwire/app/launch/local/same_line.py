@@ -38,7 +38,7 @@ from thinwire.utils.console.words import counted, listed, one_line, printable, s
 from thinwire.utils.signals import clean_up_on_signal
 
 _GONE = "it was ended, or its network is down"
-_RUNNING_POLL_S = 1.0  # A slow link has better uses than cards.
+_RUNNING_POLL_S = 0.25  # A slow link has better uses than cards.
 _DIAL_S = 10.0
 
 
@@ -222,7 +222,7 @@ class SameLine(Supervisor):
         try:
             socket.create_connection((other.address, other.port), _DIAL_S).close()
         except OSError as error:
-            time.sleep(_RUNNING_POLL_S)  # It may have left with a reason of its own.
+            time.sleep(1)  # It may have left with a reason of its own.
             self._check_others()
             own = self._board.cards[self._board.key]
             reason = (
@@ -267,7 +267,9 @@ class SameLine(Supervisor):
         if isinstance(end, Failure):
             return end
         if end is not cards[board.key] and not end.code:
-            notify(f"complete; the result is on {end.host}")
+            name = self._name_member([*cards.values()].index(end))
+            place = f"on {end.host}" if end is cards.get(FIRST) else f"in the run folder of {name}"
+            notify(f"complete; the result is {place}")
         return end.code or 0
 
     def _wait_for_own_ranks(self) -> int | Failure:
@@ -292,11 +294,14 @@ class SameLine(Supervisor):
         """Whether the ranks go on without a lost machine."""
         return bool(self._config.parallel.keep_going) and self.workers.phase is not None
 
+    def _name_member(self, slot: int) -> str:
+        return messages.name_machine(self._list_members()[slot].host, self._config.get_ranks(slot))
+
     def _announce_changes(self) -> None:
         """Say which of the other machines stop the run, fall silent, or are back."""
         for slot, (key, card) in enumerate(zip(self._order, self._list_members(), strict=True)):
-            name = messages.name_machine(card.host, self._config.get_ranks(slot))
-            if card.stop_signal and key != self._board.key:
+            name = self._name_member(slot)
+            if card.stop_signal and key not in (FIRST, self._board.key):
                 self._say(name, f"{name} stops the run, {messages.explain_stop(card.stop_signal)}")
             # Silence is only announced. The timeouts of gloo decide when it ends the run.
             if self._board.is_silent(key) and not card.has_left:
