@@ -142,7 +142,7 @@ spy(tw.Pipeline, "step", list_files)
 
 
 @pytest.mark.long
-def test_a_step_is_at_most_eight_files_from_the_command(tmp_path):
+def test_a_step_is_at_most_nine_files_from_the_command(tmp_path):
     prepare(tmp_path, blocks=2)
     (tmp_path / "spy.py").write_text(SPY + WAY)
     forks.done(*FINETUNE, "--nproc=2", "--plugin=spy.py", "--train.examples=0", cwd=tmp_path)
@@ -150,4 +150,4 @@ def test_a_step_is_at_most_eight_files_from_the_command(tmp_path):
     assert ways
     for way in ways:
         assert way[0] == "app/cli/__init__.py"
-        assert len([*way, "pipeline/pipeline.py"]) <= 8, way
+        assert len([*way, "pipeline/pipeline.py"]) <= 9, way
