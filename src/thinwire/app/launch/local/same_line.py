@@ -169,14 +169,15 @@ class SameLine(Supervisor):
     def _check_others(self) -> None:
         """Raise an error for another line or a mistake on any machine, or if the first has left."""
         cards = self._board.cards
+        first = cards[FIRST]
         for key, card in cards.items():
-            if cards[FIRST].line and card.line:
-                check_same_line(cards[FIRST].line, card.line)
+            if first.line and card.line:
+                check_same_line(first.line, card.line)
             # After a signal, the same line may be typed there again.
             if card.failure and (card.failure.code < 128 or key == FIRST):
                 raise _Ended(_adopt_failure(card.failure))
         if self._board.is_gone:
-            raise _Ended(_blame_machine(cards[FIRST]))
+            raise _Ended(_blame_machine(first))
 
     def _start_or_wait(self, keys: Sequence[str], waited_s: float) -> None:
         """Post the order if the machines of these ``keys`` are ready, or say what is missing."""
