@@ -78,10 +78,9 @@ def _check_settings(config: Config) -> None:
 
 def _check_data(request: RunRequest) -> None:
     """Report missing data before the slow import of torch, unless another machine may have it."""
-    given = request.given
-    outcome.expect(bool(given.get("json")))  # A file of settings may ask for it too.
-    if given.get("data.path") is not None and not (
-        given.get("address") or request.machines.peers.world_size
-    ):
+    config = compose(request.given)
+    outcome.expect(config.json)  # A file of settings may ask for it too.
+    has_others = config.address or request.machines.peers.world_size
+    if config.data.path is not None and not has_others:
         with blame("--data.path", DataError):
-            files.check(given["data.path"])
+            files.check(config.data.path)
