@@ -40,7 +40,9 @@ def read_losses(run):
 
 def test_its_ranks_train_as_its_own_processes_do(tmp_path):
     prepare(tmp_path)
-    shown = forks.as_ranks(partial(forks.command, [*FINETUNE, "--json"]), 2, tmp_path)
+    (tmp_path / "old.toml").write_text("machines = 2\n")  # torchrun's ranks wait for no join.
+    line = [*FINETUNE, "--config=old.toml", "--json"]
+    shown = forks.as_ranks(partial(forks.command, line), 2, tmp_path)
     (run,) = (tmp_path / "runs").iterdir()  # All ranks have taken the name from the first one.
     assert json.loads(shown)["config"]["lora"]["rank"] == 16
     forks.done(*FINETUNE, "--nproc=2", "--threads=1", "--out=own", cwd=tmp_path)

@@ -126,7 +126,8 @@ def _is_joined(request: RunRequest, folder: Path | None) -> bool:
     """Return whether other machines may join a command that does not always wait for some."""
     machines = request.machines
     if folder is None:
-        return machines.nodes > 1
+        # Under torchrun, the number of machines can only be left over in a file of settings.
+        return machines.nodes > 1 and not machines.peers.world_size
     # This refuses what is no run folder.
     inference_settings.load_to_evaluate(folder, {"plugin": request.given.get("plugin", ())})
     stored = migration.read_settings(folder)
@@ -199,13 +200,14 @@ def _apply_preset(job: Job, preset: Preset, stack: contextlib.ExitStack) -> tupl
     _show_start(job, stack)
     if peers.world_size:
         # The batch grows with the stages, as it would with so many processes on one machine.
-        counted = given.add({"nproc": peers.world_size})
-        return job, peers.share_recipe(config, lambda: preset.choose_recipe(counted, scratch, 1))
-    out_folder.check_out_folder(config.out)
-    kept_data.keep_data(config.data, scratch, config.stores_samples)
-    # The other machines load their libraries while this one reads the data.
-    job = stack.enter_context(open_command(job, config.json))
-    return job, preset.choose_recipe(given, scratch, job.machines.nodes)
+        given = given.add({"nproc": peers.world_size})
+    else:
+        out_folder.check_out_folder(config.out)
+        kept_data.keep_data(config.data, scratch, config.stores_samples)
+        # The other machines load their libraries while this one reads the data.
+        job = stack.enter_context(open_command(job, config.json))
+    nodes = job.machines.nodes if job.machines.is_joined else 1
+    return job, peers.share_recipe(config, lambda: preset.choose_recipe(given, scratch, nodes))
 
 
 # A stored run.
