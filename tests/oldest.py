@@ -63,7 +63,7 @@ TESTS = {
         "transformers, peft, accelerate, safetensors": select("app/launch/test_finetune.py"),
         "cryptography": select("network/test_sealed.py"),
         "gguf": select("app/export/test_gguf.py"),
-        "pyarrow, openpyxl, python-calamine, charset-normalizer": select("app/data/test_tables.py"),
+        "pyarrow, python-calamine": select("app/data/test_tables.py"),
         "huggingface_hub, datasets": [
             *select("models/test_hub.py"),
             *select("app/data/test_hub.py"),

@@ -13,8 +13,8 @@ from tests.released.test_runs import NEWEST
 SNAPSHOT = json.loads(Path(__file__).with_name(f"{NEWEST}.json").read_text())
 #: These flags are accepted, but the help does not list them, since they name the default.
 UNLISTED = {"join": "--no-code"}
-#: Only a stored ``config.toml`` may still have this setting, and it has no effect there.
-REMOVED = {"--data.rules"}
+#: Only a stored ``config.toml`` may still have these settings, which have no effect there.
+REMOVED = {"--data.rules", "--data.estimate_lengths"}
 
 
 def calls(parameters):
@@ -65,7 +65,8 @@ def test_every_command_has_its_flags_and_their_values():
     options = interface.options()
     for command, flags in SNAPSHOT["options"].items():
         now = f"{options[command]} {UNLISTED.get(command, '')}"
-        gone = {*flags.split()} - {*now.split()} - REMOVED
+        gone = {*flags.split()} - {*now.split()}
+        gone = {flag for flag in gone if flag.partition("=")[0] not in REMOVED}
         # A flag that lists no values any more takes any.
         assert {f for f in gone if "=" not in f or f"{f.partition('=')[0]}=" in now} == set(), (
             command

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from thinwire.app.data import large, limits, plain_json, records
+from thinwire.app.data import large, limits, records
 from thinwire.app.data.columns import Wanted
 from thinwire.app.data.large import Request
 from thinwire.app.data.stored import StoredRecords
@@ -207,8 +207,7 @@ def test_pages_go_before_a_smaller_table_and_settings(tmp_path):
 
 @pytest.mark.parametrize("wanted", [CHATS, Wanted(labelled=False, plain=True), Wanted()])
 @pytest.mark.parametrize("shape", ["chat", "alpaca", "text"])
-def test_json_lines_are_copied_as_they_are_read_row_by_row(shape, wanted, tmp_path, monkeypatch):
-    pytest.importorskip("pyarrow")
+def test_json_lines_are_stored_as_they_are_read_into_memory(shape, wanted, tmp_path):
     roles = ("system", "human", "gpt")
     make = {
         "chat": lambda n: {
@@ -218,14 +217,9 @@ def test_json_lines_are_copied_as_they_are_read_row_by_row(shape, wanted, tmp_pa
         "text": lambda n: {"text": f"é {n}", "label": n % 3},
     }[shape]
     path = write(tmp_path / "a.jsonl", [make(n) | {"id": n} for n in range(50)])
-    counts, copy = [], plain_json.copy
-    monkeypatch.setattr(plain_json, "copy", lambda *given: counts.append(copy(*given)) or counts[0])
-    copied = records.load(path, wanted, folder=tmp_path / "copied")
-    assert counts == [0 if shape == "alpaca" and wanted.plain else None]
-    monkeypatch.setattr(plain_json, "copy", lambda *given: 0)
     stored, plain = (records.load(path, wanted, folder=to) for to in (tmp_path / "stored", None))
-    assert [*copied.train] == [*plain.train]
-    assert (copied.train.sha256, account(copied)) == (stored.train.sha256, account(plain))
+    assert [*stored.train] == [*plain.train]
+    assert account(stored) == account(plain)
 
 
 def test_the_unpacked_size_decides_what_is_stored(tmp_path, monkeypatch):

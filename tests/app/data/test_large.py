@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.app.data import large, plain_csv, records
+from thinwire.app.data import large, records
 from thinwire.app.data.columns import Wanted
 from thinwire.app.data.large import Request
 from thinwire.app.data.stored import StoredRecords
@@ -46,23 +46,14 @@ def csv_of(path: Path, count: int, separator: str = ",", end: str = "\n") -> Pat
 @pytest.mark.long_except("*-;-*")
 @pytest.mark.parametrize(("separator", "end"), [(",", "\n"), (";", "\r\n"), ("\t", "\n")])
 @pytest.mark.parametrize("labelled", [False, True])
-def test_a_table_is_copied_as_it_is_read_row_by_row(
-    separator: str, end: str, labelled: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_table_is_stored_as_it_is_read_into_memory(separator, end, labelled, tmp_path):
     path = str(csv_of(tmp_path / "a.csv", 500, separator, end))
     wanted = Wanted(labelled=labelled)
     plain = records.load(path, wanted)
-    copied = records.load(path, wanted, folder=tmp_path / "copied")
-    assert copied.train[0].place.startswith("row ")
-    monkeypatch.setattr(plain_csv, "copy", lambda *given: None)
     stored = records.load(path, wanted, folder=tmp_path / "stored")
-    assert stored.train[0].place.startswith("line ")
-    for other in (copied, stored):
-        assert isinstance(other.train, StoredRecords)
-        assert [r.content for r in other.train] == [r.content for r in plain.train]
-        assert [r.label for r in other.train] == [r.label for r in plain.train]
-        assert (other.classes, other.skipped) == (plain.classes, plain.skipped)
-    assert stored.train.sha256 == copied.train.sha256
+    assert isinstance(stored.train, StoredRecords)
+    assert [*stored.train] == [*plain.train]
+    assert (stored.classes, stored.skipped) == (plain.classes, plain.skipped)
 
 
 def test_conversations_are_stored_with_all_that_they_have(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import json
 import re
 import sys
 import zipfile
+from datetime import date
 from pathlib import Path
 
 import pytest
@@ -53,7 +54,6 @@ FORMS = {
     "sep-line.csv": "sep=,\n" + CSV,
     "mark.csv": codecs.BOM_UTF8 + CSV.encode(),
     "utf16.csv": CSV.encode("utf-16"),
-    "utf16-without-mark.csv": CSV.encode("utf-16-le"),
     "header-blanks.csv": CSV.replace("text,label", " text, label "),
     "blank-after-separator.csv": re.sub(",(label|good|bad)", r", \1", CSV),
     "comma-at-line-ends.csv": CSV.replace("\n", ",\n"),
@@ -238,17 +238,48 @@ def test_joined_files_repeat_no_header(tmp_path):
         ("cp1251", "Кофе был горячим, всё понравилось."),
         ("gb18030", "咖啡很热，我们等了一个小时。"),
         ("cp932", "コーヒーは熱かった。とても美味しい。"),
+        ("utf-16-le", "Only letters of ASCII."),
     ],
 )
-def test_other_encodings_are_recognised(tmp_path, encoding, text):
+def test_another_encoding_is_refused_until_it_is_named(tmp_path, encoding, text):
     path = saved(tmp_path, "a.csv", f"text;label\n{text};good\nPlain;bad\n".encode(encoding))
-    assert rows(path)[0]["text"] == text
-    assert f"encoding {encoding}" in tables.read(str(path)).tables[0].notes
+    with pytest.raises(DataError, match=r"a\.csv line [12] is not UTF-8.*--data\.encoding"):
+        rows(path)
+    found = records.load(str(path), encoding=encoding)
+    assert found.train[0].content == text
+    assert f"{path}: encoding {encoding}" in found.notes
 
 
-def test_a_last_letter_of_another_encoding_is_no_cut_utf8(tmp_path):
-    [document] = tables.read(str(saved(tmp_path, "a.txt", "Un café".encode("cp1252")))).documents
-    assert document.text == "Un café"
+def test_a_byte_order_mark_goes_before_the_named_encoding(tmp_path):
+    path = saved(tmp_path, "a.txt", "Un café".encode("utf-8-sig"))
+    assert tables.read(str(path), encoding="cp1252").documents[0].text == "Un café"
+
+
+@pytest.mark.parametrize(
+    ("content", "encoding", "message"),
+    [
+        ("a\rb\rUn café".encode("mac_roman"), None, "line 3 is not UTF-8"),
+        ("a\r\nĊ\r\nb".encode("utf-16")[:-1], None, "line 3 is not UTF-16"),
+        ("a\nb".encode("utf-16-be"), "utf-16", "line 1 is not UTF-16"),
+        (b"a\n\x81", "cp1252", "line 2 is not CP1252"),
+    ],
+)
+def test_the_line_of_a_wrong_byte_is_counted_in_any_encoding(tmp_path, content, encoding, message):
+    with pytest.raises(DataError, match=message):
+        records.load(str(saved(tmp_path, "a.txt", content)), encoding=encoding)
+
+
+def test_a_table_in_another_encoding_does_not_lose_against_a_text_beside_it(tmp_path):
+    saved(tmp_path, "notes.txt", "Exported in March.")
+    saved(tmp_path, "a.csv", "question,answer\nWo?,Im Café.\n".encode("cp1252"))
+    with pytest.raises(DataError, match=r"a\.csv line 2 is not UTF-8"):
+        records.load(str(tmp_path))
+
+
+def test_a_readme_may_have_any_encoding(tmp_path):
+    saved(tmp_path, "README.txt", "Aus dem Café.".encode("cp1252"))
+    saved(tmp_path, "a.csv", CSV)
+    assert len(records.load(str(tmp_path)).train) == len(REVIEWS)
 
 
 @pytest.mark.long_except("a.csv-2", "a.txt-2", "a.jsonl-2", "a.txt-200000")
@@ -257,11 +288,8 @@ def test_a_last_letter_of_another_encoding_is_no_cut_utf8(tmp_path):
 def test_a_letter_in_another_encoding_is_named_with_its_line(tmp_path, name, count):
     line = '{"text": "Größe"}\n' if name == "a.jsonl" else "Größe\n"
     content = line.encode() * count + line.encode("cp1252")
-    try:
-        [message] = records.load(str(saved(tmp_path, name, content))).left_out
-    except DataError as error:  # A text has no rows that could be left out.
-        message = error
-    assert re.search(f"line {count + 1}(: the row)? is not UTF-8", str(message))
+    with pytest.raises(DataError, match=f"line {count + 1} is not UTF-8"):
+        records.load(str(saved(tmp_path, name, content)))
 
 
 @pytest.mark.parametrize("name", ["a.parquet", "a.feather", "a.arrow"])
@@ -308,6 +336,22 @@ def test_a_workbook_gives_a_table_for_each_sheet_that_has_one(tmp_path):
     ]
 
 
+def test_a_sheet_keeps_its_errors_and_the_numbers_of_its_rows(tmp_path):
+    book = pytest.importorskip("openpyxl").Workbook()
+    book.create_chartsheet("Chart")
+    book.create_sheet("Empty")
+    for place, value in {"C3": "text", "D3": "day", "C4": "#N/A", "D4": date(2024, 1, 2)}.items():
+        book.active[place] = value
+    book.save(tmp_path / "a.xlsx")
+    [table] = tables.read(str(tmp_path / "a.xlsx")).tables
+    assert [*table.rows()] == [("row 4", {"text": "#N/A", "day": "2024-01-02"})]
+
+    book.active["XFD1048576"] = "stray"  # All cells up to it would take 500 GB.
+    book.save(tmp_path / "a.xlsx")
+    with pytest.raises(DataError, match=r"a\.xlsx can't be read as a workbook"):
+        tables.read(str(tmp_path / "a.xlsx"))
+
+
 def ods(cells):
     """A spreadsheet as LibreOffice saves it."""
     spaces = " ".join(
@@ -342,14 +386,10 @@ def ods(cells):
     return stream.getvalue()
 
 
-def test_a_spreadsheet_of_libreoffice_is_read_or_says_how_to_save_it(tmp_path, monkeypatch):
+def test_a_spreadsheet_of_libreoffice_is_read(tmp_path):
     path = saved(
         tmp_path, "a.ods", ods([["Reviews"], ["text", "stars"], ["007", 4.0], ["No", 1.5]])
     )
-    monkeypatch.setitem(sys.modules, "python_calamine", None)
-    with pytest.raises(DataError, match=r"a\.ods is a document .*; save it as \.xlsx"):
-        tables.read(str(path))
-    monkeypatch.undo()
     pytest.importorskip("python_calamine")
     assert rows(path) == [{"text": "007", "stars": "4"}, {"text": "No", "stars": "1.5"}]
     assert tables.read(str(path)).tables[0].format == "ods"
@@ -363,6 +403,7 @@ def test_a_spreadsheet_of_libreoffice_is_read_or_says_how_to_save_it(tmp_path, m
         ('[{"text": "a"},', "ends within its list"),
         ("[2, 3]", "row 1 is not a JSON object"),
         ("[" * 100_000, "nested too deep"),
+        ('[{"text": "a", "id": ' + "7" * 5000 + "}]", "line 1 .* more than 4,300 digits"),
         ('[{"text": "a"}]\n{"text": "b"}', "line 2 goes on after the end of its list"),
         ('{"a": [{"x": 1}], "b": [{"y": 1}]}', "several lists of records: a, b"),
     ],
@@ -376,7 +417,7 @@ def test_json_with_a_fault_is_named_with_the_cause(tmp_path, content, cause):
     ("name", "content", "library"),
     [
         ("a.parquet", b"PAR1", "pyarrow"),
-        ("a.csv", "text;label\nБыло хорошо;good\n".encode("cp1251"), "charset_normalizer"),
+        ("a.ods", ods([["text"], ["Fine"]]), "python_calamine"),
     ],
 )
 def test_a_missing_library_is_named_where_it_is_needed(

@@ -5,7 +5,7 @@ import json
 import pytest
 from PIL import Image
 
-from thinwire.app.data import json_rows, large, records
+from thinwire.app.data import large, records
 from thinwire.app.data.columns import Wanted
 from thinwire.utils.errors import DataError
 
@@ -48,7 +48,6 @@ BAD_LINES = {
     "a log": "2031-05-01 12:00 timeout",
     "no object": "null",
     "a list": "[1, 2]",
-    "other bytes": chat(0).replace("Q", "\udce9"),
     "a number": chat(0, messages=5),
     "no role": chat(0, messages=[{"content": "Q", "mood": "good"}]),
     "a surrogate": chat(0, messages=said(0, "\ud83d")),
@@ -65,8 +64,6 @@ def test_a_bad_line_is_left_out_wherever_it_is(tmp_path, bad, at):
     lines.insert(at, BAD_LINES[bad])
     path = tmp_path / "a.jsonl"
     save(path, [line.replace('"messages"', '"dialog"') for line in lines])
-    if bad == "other bytes":  # Only other letters beyond ASCII tell that the file is UTF-8.
-        path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes())
     found = records.load(str(path), CHATS)
     system = {"role": "system", "content": "S"}
     assert [record.content for record in found.train] == [[system, *said(n)] for n in range(6)]
@@ -157,11 +154,10 @@ def test_damaged_settings_beside_code_are_no_table(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.csv"])
-def test_stored_records_have_the_same_faults(tmp_path, monkeypatch, name):
+def test_stored_records_have_the_same_faults(tmp_path, name):
     lines = [chat(n) for n in range(100)] + [chat(0)[:-8]] * 5 + [chat(100)]
     if name == "a.csv":
         lines = ["id,text", *(f"{n},Text {n}" for n in range(100)), "1,a,b", "2,End"]
-    monkeypatch.setattr(json_rows, "_BLOCK", 1000)
     request = large.Request(save(tmp_path / name, lines), CHATS)
     (tmp_path / "stored").mkdir()
     large._fill(tmp_path / "stored", request)

@@ -18,9 +18,6 @@ from tests.chaos import Cluster
 from tests.models import saved
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data import large
-from thinwire.app.data.copied_records import pack_records, unpack_records
-from thinwire.app.data.record import Record
-from thinwire.app.data.stored import Writer
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.tasks import sent_data
 from thinwire.app.tasks.gpt.task import GptTask
@@ -58,12 +55,6 @@ def prepare_classifier(folder):
 def prepare_large_classifier(folder):
     saved.encoder(folder / "base")
     return [write_large_table(folder / "rows.csv"), *COLUMNS, "--model.context=16"]
-
-
-def prepare_estimated_lengths(folder):
-    saved.save(folder / "base")
-    data = write_large_table(folder / "rows.csv")
-    return [data, "--data.text=review,reply", "--data.estimate-lengths=true", "--data.pack=true"]
 
 
 def prepare_token_classifier(folder):
@@ -130,7 +121,6 @@ def list_scores(output):
     [
         prepare_classifier,
         prepare_large_classifier,
-        prepare_estimated_lengths,
         prepare_token_classifier,
         prepare_seq2seq,
         prepare_image_classifier,
@@ -211,21 +201,6 @@ def test_a_resumed_run_sends_nothing_unused(tmp_path):
         _, received = join(cluster, "finetune", "--resume=run", "--steps=5")
     assert SECRET.encode() not in received
     assert len(list_losses(home / "run")) == 5
-
-
-def test_a_copy_of_stored_records_lacks_those_that_are_left_out(tmp_path):
-    writer = Writer(tmp_path / "records")
-    for text in ("one", SECRET, "two", "three", SECRET):
-        writer.append(Record(text, "yes", "rows.csv", "line 2", unfinished=True))
-    stored = writer.close()
-    records = stored.select(np.array([0, 2, 3]))
-    spool = array_file.Spool(tmp_path)
-    pack_records(records, spool)
-    arrays = {name: np.fromfile(array.path, np.uint8) for name, array in spool.arrays.items()}
-    copy = unpack_records(arrays, tmp_path)
-    assert SECRET.encode() not in arrays["content"].tobytes()
-    assert [*copy] == [*records]
-    assert [*map(copy.is_continued, range(3))] == [False, True, False]
 
 
 def test_remarks_on_the_files_are_not_sent(tmp_path):

@@ -36,8 +36,9 @@ _EXAMPLES = """examples:
   thinwire data run.toml --json             the data of a run's settings, as JSON
 """
 _COMMON = (
-    *("model.path", "model.context", "data.format", "data.text", "data.label", "data.loss"),
-    *("data.pack", "data.validation", "data.chat_template", "data.thinking", "train.dpo", "json"),
+    *("model.path", "model.context", "data.format", "data.encoding", "data.text", "data.label"),
+    *("data.loss", "data.pack", "data.validation", "data.chat_template", "data.thinking"),
+    *("train.dpo", "json"),
 )
 _HELP = dataclasses.replace(
     FINETUNE_HELP, prefixes=("model.", "data.", "lora.adapter", "train.", "json", "plugin")

@@ -39,4 +39,4 @@ def parse_doctor_args(arguments: Sequence[str]) -> Config:
     path, values, _ = parse_settings(
         arguments, "doctor", summary, _EXAMPLES, common=_COMMON, settings_help=_HELP
     )
-    return compose(load_settings(path, {"link.rate": "none"} | values)).with_estimated_lengths()
+    return compose(load_settings(path, {"link.rate": "none"} | values)).with_sampled_data()

@@ -20,7 +20,7 @@ DTYPE = "model.dtype"  # an option for a model without a run
 SPLITS = ("val", "test")
 SAMPLES = 2048  # for estimating running statistics
 #: The settings of a command that keeps all stages in its own process.
-LOCAL_SETTINGS = ("data.path", "model.path", "threads", "device")
+LOCAL_SETTINGS = ("data.path", "data.encoding", "model.path", "threads", "device")
 #: The settings of a command that starts ranks; they don't change what is evaluated.
 _SETTINGS = (*LOCAL_SETTINGS, "kernels", "link.rate", "link.latency", "machines", "address")
 
@@ -49,6 +49,7 @@ def get_setting_help(name: str) -> str:
     """Return the help of a setting for a command that uses a stored run."""
     overrides = {
         "data.path": "The data to use instead of the run's, or the new place of the run's data",
+        "data.encoding": "The encoding of the data, if it is not UTF-8, such as cp1252",
         "model.path": "The new place of the run's base model, if it has moved",
         DTYPE: "The type of a model without a run, such as nf4 (default: one that fits)",
     }

@@ -201,13 +201,11 @@ class Config:
     @property
     def stores_samples(self) -> bool:
         """Whether the run is sure to keep its samples, and so can resume without its data."""
-        return KINDS[self.model.kind] == CAUSAL and not self.data.estimate_lengths
+        return KINDS[self.model.kind] == CAUSAL
 
-    def with_estimated_lengths(self) -> Config:
-        """Return the settings of a job that trains nothing, for which a sample of large data is
-        enough."""
-        is_causal = KINDS[self.model.kind] == CAUSAL
-        return self.replace_data(dataclasses.replace(self.data, estimate_lengths=is_causal))
+    def with_sampled_data(self) -> Config:
+        """Return the settings of a job that trains nothing, and so needs only a sample of data."""
+        return self.replace_data(dataclasses.replace(self.data, is_sampled=True))
 
     @property
     def has_bf16_vocab(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import dataclasses
 import re
@@ -30,6 +31,18 @@ def _parse_weighted(entry: str) -> tuple[str, float]:
     raise ConfigError(f"--data.mix {entry}: write a path and a weight above 0, as chats.jsonl:3")
 
 
+def _look_up_encoding(name: str) -> str:
+    """Return Python's own name for an encoding. Raises ConfigError."""
+    try:
+        b"text".decode(name, "replace")  # This refuses codecs such as zip, which yield no text.
+    except (LookupError, ValueError):
+        raise ConfigError(
+            f"--data.encoding {name!r} is no encoding that Python knows; write a name such as "
+            "cp1252, cp1250, mac_roman or shift_jis"
+        ) from None
+    return codecs.lookup(name).name
+
+
 #: The ``data.validation`` with which ``thinwire eval`` scores all of data that have no such split.
 WHOLE = "<whole>"
 
@@ -49,6 +62,12 @@ class DataConfig:
         "The format of the files. Default: detected from their content",
         ("text", "csv", "tsv", "json", "jsonl", "parquet", "arrow", "xlsx"),
         tasks=(LANGUAGE, *TEXTS),
+    )
+    encoding: str | None = setting(
+        None,
+        "The encoding of the text files that have no byte order mark, such as cp1252 or "
+        "shift_jis. Default: UTF-8",
+        resumable=True,
     )
     text: str | None = setting(
         None,
@@ -187,11 +206,8 @@ class DataConfig:
         "Giving `max_pixels` turns this on",
         tasks=(CAUSAL,),
     )
-    estimate_lengths: bool = setting(
-        False,
-        "Tokenize large data during training, and cut them into samples by estimated lengths, "
-        "which loses some of their text",
-        tasks=(CAUSAL,),
+    is_sampled: bool | None = setting(
+        None, "Whether the job trains nothing, and only looks at the data", is_fact=True
     )
     unanswered: bool | None = setting(
         None, "Whether rows without an answer are read as questions, to be answered", is_fact=True
@@ -216,6 +232,8 @@ class DataConfig:
         # Neither TOML nor a tokenizer takes a lone surrogate.
         if re.search("[\ud800-\udfff]", self.system or ""):
             raise ConfigError("the system prompt is not UTF-8; set another with --data.system")
+        if self.encoding is not None:
+            object.__setattr__(self, "encoding", _look_up_encoding(self.encoding))
 
     @property
     def weights(self) -> dict[str, float]:
@@ -231,6 +249,11 @@ class DataConfig:
     def validation_path(self) -> str | None:
         """The other path that is validated on, if there is one."""
         return self.validation if isinstance(self.validation, str) and not self.is_whole else None
+
+    @property
+    def takes_sample(self) -> bool:
+        """Whether nothing is trained, so that a sample of a large training split is enough."""
+        return bool(self.is_sampled) or self.is_whole
 
     @property
     def is_whole(self) -> bool:

@@ -17,13 +17,13 @@ _SAMPLE = 2000  # lines by which a file is recognised
 _DOCUMENT = "-DOCSTART-"
 
 
-def read(file: File, encoding: str) -> Table | None:
+def read(file: File) -> Table | None:
     """Return the sentences in a file as rows of lists; None where it is no such file.
 
     The tags are the last column, the words the first that has no numbers; columns between them are
     called ``column 2``, ….
     """
-    with encodings.open_text(file, encoding) as text:
+    with encodings.open_text(file) as text:
         sample = [fields for _, fields in itertools.islice(_iter_lines(text), _SAMPLE) if fields]
     widths = set(map(len, sample))
     if len(widths) != 1 or min(widths) < 2 or OUTSIDE not in {fields[-1] for fields in sample}:
@@ -34,7 +34,7 @@ def read(file: File, encoding: str) -> Table | None:
     names[int(numbered and width > 2)], names[-1] = WORDS, TAGS
 
     def rows() -> Iterator[Row]:
-        with encodings.open_text(file, encoding) as text:
+        with encodings.open_text(file) as text:
             for number, sentence in _iter_sentences(text):
                 odd = next((at for at, fields in enumerate(sentence) if len(fields) != width), None)
                 if odd is not None:

@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterator, Sequence
 from thinwire.app.data import column_names, encodings, grid, limits
 from thinwire.app.data.broken_rows import BrokenRow
 from thinwire.app.data.files import File
-from thinwire.app.data.table import PlainCsv, Row, Table
+from thinwire.app.data.table import Row, Table
 
 _SAMPLE = 1 << 18  # characters at the start from which the dialect is detected
 _SEPARATORS = ",;\t|"
@@ -50,15 +50,16 @@ class Form:
     is_valid: bool = False
 
 
-def read(file: File, encoding: str, is_named_so: bool, has_texts: bool = True) -> Table | None:
+def read(file: File, is_named_so: bool, has_texts: bool = True) -> Table | None:
     """Return the table in a text file, or None if it has none.
 
     ``is_named_so`` says that the file is named as a table, which may then have a single column.
     Without ``has_texts``, no cell is expected to have line breaks or quotes, so that even a table
     that is valid CSV is repaired.
     """
-    with file.open() as stream:
-        sample = io.TextIOWrapper(stream, encoding, "replace", "").read(_SAMPLE)
+    # A text that proves to be no table may be left out, whatever its encoding is.
+    with encodings.open_text(file, errors="replace") as text:
+        sample = text.read(_SAMPLE)
     lines = list(io.StringIO(sample, newline=""))
     is_cut = len(sample) == _SAMPLE and len(lines) > 1
     lines = lines[:-1] if is_cut else lines
@@ -79,22 +80,16 @@ def read(file: File, encoding: str, is_named_so: bool, has_texts: bool = True) -
     def rows() -> Iterator[Row]:
         above: int | None = form.above
         if form.is_valid:
-            with encodings.open_text(file, encoding, keeps_bad_bytes=True) as text:
+            with encodings.open_text(file) as text:
                 above = yield from _iter_valid_rows(text, form, file.name, omitted)
         if above is not None:
-            with encodings.open_text(file, encoding, keeps_bad_bytes=True) as text:
+            with encodings.open_text(file) as text:
                 yield from _iter_rows(
                     text, dataclasses.replace(form, above=above), file.name, omitted
                 )
 
-    names, plain = form.header.names, None
-    is_plain = form.header.is_plain and not form.spaced and not form.escaped
-    if is_plain and file.path is not None and encoding.startswith("utf-8"):
-        plain = PlainCsv(file.path, form.separator, form.above, names)
     form_name = usual.get(form.separator, "csv")
-    return Table(
-        file.name, form_name, names, rows, notes=tuple(notes), plain=plain, omitted=omitted
-    )
+    return Table(file.name, form_name, form.header.names, rows, notes=tuple(notes), omitted=omitted)
 
 
 def _find_valid_form(lines: list[str], guess: Form, separators: str, is_cut: bool) -> Form | None:
@@ -133,15 +128,12 @@ def _iter_valid_rows(
     try:
         for fields in reader:
             where = f"line {done + 1}"
-            broken = _find_bad_bytes(fields)
             if fields and len(fields) != length:
                 is_one_line = form.above + reader.line_num == done + 1
                 values = header.values(fields)
                 if not (is_one_line and len(fields) > length and isinstance(values, BrokenRow)):
                     return done
-                broken = values  # The rows after it need no repair.
-            if broken is not None:
-                yield where, broken
+                yield where, values  # The rows after it need no repair.
                 done = form.above + reader.line_num
                 continue
             cells = (
@@ -157,10 +149,6 @@ def _iter_valid_rows(
     except csv.Error:
         return done
     return None
-
-
-def _find_bad_bytes(fields: list[str]) -> BrokenRow | None:
-    return BrokenRow(encodings.NOT_UTF8) if encodings.has_bad_bytes("".join(fields)) else None
 
 
 def _iter_lines(text: io.TextIOWrapper, name: str) -> Iterator[str]:
@@ -179,8 +167,6 @@ def _iter_rows(
         where = f"line {number}"
         if isinstance(fields, BrokenRow):
             yield where, fields
-        elif (broken := _find_bad_bytes(fields)) is not None:
-            yield where, broken
         elif is_plain and len(fields) == width and fields[0].strip() not in ("", names[0]):
             yield where, dict(zip(names, fields, strict=True))
         elif (values := header.values(fields)) is not None:

@@ -85,6 +85,7 @@ class File:
         sources: The files on disk that it takes to read it: the file itself or the archive around
             it, and the card that names its split.
         root: The file or folder on disk that the entry names, or that its pattern matches.
+        encoding: Python's name for the encoding of its text.
     """
 
     name: str
@@ -97,6 +98,7 @@ class File:
     origin: str = ""
     sources: frozenset[str] = frozenset()
     root: Path | None = None
+    encoding: str = "utf-8"
 
     @property
     def ending(self) -> str:

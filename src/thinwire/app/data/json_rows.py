@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-import functools
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -16,7 +14,6 @@ from thinwire.app.data.json_values import iter_values
 from thinwire.app.data.table import Row, Table
 from thinwire.utils.errors import DataError
 
-_BLOCK = 1 << 23  # bytes
 SAMPLE = 1000  # rows that are searched for columns
 _SPEAKERS = frozenset({"role", "from", "speaker", "author"})
 _LINES = (".jsonl", ".ndjson")
@@ -29,10 +26,10 @@ class EmptyError(DataError):
     """A file with an empty list."""
 
 
-def looks_like_json(file: File, encoding: str) -> bool:
+def looks_like_json(file: File) -> bool:
     """Return whether a text begins with JSON objects, rather than with prose in brackets."""
     try:
-        first = [value for _, value in itertools.islice(iter_values(file, encoding), 1, _FIRST)]
+        first = [value for _, value in itertools.islice(iter_values(file), 1, _FIRST)]
     except DataError:
         return False
     return bool(first) and all(type(value) is dict for value in first)  # A BrokenRow is none.
@@ -43,22 +40,22 @@ def has_broken_start(table: Table) -> bool:
     return any(isinstance(row, BrokenRow) for _, row in itertools.islice(table.rows(), SAMPLE))
 
 
-def read(file: File, encoding: str, has_texts: bool = True) -> list[Table]:
+def read(file: File, has_texts: bool = True) -> list[Table]:
     """Return the tables in a file; several where it has a list of rows for each split.
 
     With ``has_texts``, the usual keys of texts and of chats' ids show that an object is a row.
     """
     try:
-        return _read_values(file, encoding, has_texts, enter=True)
+        return _read_values(file, has_texts, enter=True)
     except DataError:
-        if not _has_stray_first_line(file, encoding):
+        if not _has_stray_first_line(file):
             raise
-    return _read_values(file, encoding, has_texts, enter=False)
+    return _read_values(file, has_texts, enter=False)
 
 
-def _has_stray_first_line(file: File, encoding: str) -> bool:
+def _has_stray_first_line(file: File) -> bool:
     """Return whether lines of objects follow one that only seems to begin a list around them."""
-    with encodings.open_text(file, encoding, keeps_bad_bytes=True) as text:
+    with encodings.open_text(file) as text:
         first = text.readline(_LONGEST_STRAY).strip()
         second = text.readline(_LONGEST_STRAY).strip()
     is_closed = first.startswith("[") and first.count("[") <= first.count("]")
@@ -66,8 +63,8 @@ def _has_stray_first_line(file: File, encoding: str) -> bool:
     return is_closed and not has_rows and second.startswith("{") and second.endswith("}")
 
 
-def _read_values(file: File, encoding: str, has_texts: bool, enter: bool) -> list[Table]:
-    values = iter_values(file, encoding, enter)
+def _read_values(file: File, has_texts: bool, enter: bool) -> list[Table]:
+    values = iter_values(file, enter)
     with_list = next(values)[1]
     start = next(values, None)
     if start is None:
@@ -83,9 +80,9 @@ def _read_values(file: File, encoding: str, has_texts: bool, enter: bool) -> lis
         keys = [*map(fold_name, first[1])]
     has_ids = any(map(column_names.is_chat_id, keys))
     if with_list and conversations.is_message(first[1]) and not has_ids:  # one list a conversation
-        return [_read_lists(file.name, form, lambda: iter_values(file, encoding, enter=False))]
+        return [_read_lists(file.name, form, lambda: iter_values(file, enter=False))]
     if with_list and isinstance(first[1], list):
-        return [_read_lists(file.name, form, lambda: iter_values(file, encoding))]
+        return [_read_lists(file.name, form, lambda: iter_values(file))]
     is_row = file.ending in _LINES and any(key in column_names.CONTENTS for key in keys)
     if not with_list and isinstance(first[1], dict) and not is_row:
         second = next(values, None)
@@ -95,21 +92,12 @@ def _read_values(file: File, encoding: str, has_texts: bool, enter: bool) -> lis
             take_intact(file.name, itertools.chain([second or start], values), 1)
 
     def rows() -> Iterator[Row]:
-        for where, value in itertools.islice(iter_values(file, encoding, enter), 1, None):
+        for where, value in itertools.islice(iter_values(file, enter), 1, None):
             if isinstance(value, str):
                 value = {"text": value}
             yield where, value if isinstance(value, dict) else BrokenRow(_NO_OBJECT)
 
-    blocks = None
-    if not with_list and encoding.startswith("utf-8"):
-        blocks = functools.partial(_iter_blocks, file)
-    return [dataclasses.replace(_make_table(file.name, form, rows), blocks=blocks)]
-
-
-def _iter_blocks(file: File) -> Iterator[bytes]:
-    with file.open() as stream:
-        while block := stream.read(_BLOCK):
-            yield block + stream.readline(limits.LONGEST_ROW)
+    return [_make_table(file.name, form, rows)]
 
 
 def _read_lists(

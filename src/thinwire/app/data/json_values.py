@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -34,14 +35,14 @@ class _InvalidError(DataError):
         self.is_in_text = is_in_text
 
 
-def iter_values(file: File, encoding: str, enter: bool = True) -> Iterator[tuple[str, Any]]:
+def iter_values(file: File, enter: bool = True) -> Iterator[tuple[str, Any]]:
     """Yield first whether a list is around the values, and then each value with its place.
 
     Commas between them are as good as line ends, since people have both, and so are the ends of
     lists in files that were joined. With ``enter``, a list is around the values, and is not one of
     them. A BrokenRow stands for a value that is damaged, if it is certain where the next begins.
     """
-    with encodings.open_text(file, encoding, keeps_bad_bytes=True) as stream:
+    with encodings.open_text(file) as stream:
         text = _Text(stream, file.name)
         in_list = enter and text.next() == "["
         yield "", in_list
@@ -112,7 +113,6 @@ class _Text:
     def __init__(self, stream: io.TextIOWrapper, name: str) -> None:
         self._stream, self._name = stream, name
         self._buffer = ""
-        self._has_bad_bytes = False
         self._decode = json.JSONDecoder().raw_decode
         self.at, self.line = 0, 1
 
@@ -140,10 +140,11 @@ class _Text:
                 if (is_cut or error.pos > len(self._buffer) - _MARGIN) and self._read_on():
                     continue
                 raise self._explain(error) from None
+            except ValueError:  # Python limits the digits, since converting more takes too long.
+                reason = f"a number has more than {sys.get_int_max_str_digits():,} digits"
+                raise _InvalidError(self._name, self.line, reason, False) from None
             if end > len(self._buffer) - _MARGIN and self._read_on():
                 continue  # a number may go on
-            if self._has_bad_bytes and encodings.has_bad_bytes(self._buffer[self.at : end]):
-                value = BrokenRow(encodings.NOT_UTF8)
             self._advance(end)
             return value
 
@@ -184,5 +185,4 @@ class _Text:
         more = self._stream.read(max(_CHUNK, left))
         if more:
             self._buffer, self.at = self._buffer[self.at :] + more, 0
-            self._has_bad_bytes = encodings.has_bad_bytes(self._buffer)
         return bool(more)

@@ -58,6 +58,7 @@ class Request:
     known: Sequence[str] = ()
     fraction: float = 0.0
     seed: int = 0
+    encoding: str | None = None
 
     @functools.cached_property
     def size(self) -> int:
@@ -69,7 +70,7 @@ class Request:
 
     def read(self, folder: Path | None = None, **options: Any) -> Records:
         """Its records; in memory, or stored in ``folder``. ``options``: of ``records.load``."""
-        given = self.path, self.wanted, self.format, self.validation, self.known
+        given = self.path, self.wanted, self.format, self.validation, self.known, self.encoding
         return records.load(*given, folder=folder, **options)
 
 

@@ -26,8 +26,6 @@ from thinwire.app.data import (
     odd_cells,
     pairs,
     places,
-    plain_csv,
-    plain_json,
     record_notes,
     row_chats,
     tables,
@@ -36,6 +34,7 @@ from thinwire.app.data import (
 )
 from thinwire.app.data.broken_rows import PATIENCE, BrokenRow, UnusableRowError, take_intact
 from thinwire.app.data.columns import Columns, NoColumnError, Rows, Wanted
+from thinwire.app.data.encodings import EncodingError
 from thinwire.app.data.images import path_ends
 from thinwire.app.data.record import ImageFile, Record, RecordList
 from thinwire.app.data.rows import Field, RowReader, Sample, is_filled
@@ -142,6 +141,7 @@ def load(
     form: str | None = None,
     validation: str | None = None,
     known: Sequence[str] = (),
+    encoding: str | None = None,
     seconds: float | None = None,
     folder: Path | None = None,
     most: int = limits.MOST_IN_MEMORY,
@@ -154,13 +154,14 @@ def load(
         form: The format of the files. By default, it is detected.
         validation: Another path to validate on.
         known: The classes whose names stay unchanged.
+        encoding: The value of ``--data.encoding``.
         seconds: The time after which reading stops with the records so far.
         folder: The folder in which the records are stored. By default, they stay in memory.
         most: The number of characters in memory above which TooLargeError is raised.
     """
-    contents = tables.read(path, form, wanted.tagged)
+    contents = tables.read(path, form, wanted.tagged, encoding=encoding)
     try:
-        others = validation and tables.read(validation, form, wanted.tagged, True)
+        others = validation and tables.read(validation, form, wanted.tagged, True, encoding)
     except DataError as error:  # callers tell by the path in it which setting is at fault
         raise (
             error if str(validation) in str(error) else DataError(f"{validation}: {error}")
@@ -403,7 +404,7 @@ class _Reader:
         try:
             reader = RowReader(table, detect(), self._wanted)
             self._read_rows(reader, sample, part, into)
-        except (TooLargeError, HasImagesError):
+        except (TooLargeError, HasImagesError, EncodingError):
             raise
         except DataError:
             with contextlib.suppress(DataError):  # The first fault is the one to report.
@@ -426,17 +427,10 @@ class _Reader:
         self._sources["train" if reader.columns.part and not into else part].append(table.sources)
 
     def _read_rows(self, reader: RowReader, sample: Sample, part: Part, into: Part | None) -> None:
-        table, split, writer, copied = reader.table, reader.columns.part, self._parts[part], 0
-        if isinstance(writer, Writer):
-            is_known = all(map(sample.has_values, table.columns))
-            if is_known and plain_csv.copy(reader, writer):
-                return
-            if (count := plain_json.copy(reader, sample, writer)) is None:
-                return
-            copied = count
+        table = reader.table
+        split = reader.columns.part
         account = reader.account
-        account.rows = copied
-        for place, row in self._iter_until(itertools.islice(table.rows(), copied, None)):
+        for place, row in self._iter_until(table.rows()):
             sample.add(row)
             account.rows += 1
             own = find_split(str(row.get(split))) if split and not into else part
@@ -559,7 +553,7 @@ class _Reader:
             return contents
         rest = sum(len(next(text.parts(), "")) for text in texts)
         for table in unnamed:
-            with contextlib.suppress(DataError):
+            try:
                 head = [row for _, row in itertools.islice(_iter_weighed_rows(table), _HEAD)]
                 found = column_detection.detect_columns(table.columns, head, wanted, "")
                 is_chat = found.kind != "text" and wanted.labelled is False and not wanted.plain
@@ -571,6 +565,10 @@ class _Reader:
                     rest -= record.size if (record := reader.record(place, row)) else 0
                     if is_chat or rest < 0:
                         return contents
+            except EncodingError:
+                raise
+            except DataError:
+                continue
         what = unnamed[0].path + (" and others" if len(unnamed) > 1 else "")
         beside = LeftOut(what, "tables beside texts", len(unnamed))
         return Contents(
@@ -636,7 +634,7 @@ class _Reader:
             self._notes[f"{path}: all that is trained on is also validated or tested on"] = None
         self._left_out += leaked or []
         needs_classes = self._wanted.labelled and not self._wanted.has_classes
-        if needs_classes:  # pyarrow's rows too
+        if needs_classes:
             labels.check_classes([*parts["train"].count_labels()] * 2, f"{path}: the label")
         for (where, why), count in self._lacking.items():
             first_places = self._lacking_places.get((where, why), [])[:MAX_PLACES]

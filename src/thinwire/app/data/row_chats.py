@@ -188,6 +188,4 @@ def _follow_branch(
 
 def _replace(table: Table, others: list[str], rows: Any, note: str) -> Table:
     columns, notes = (_MESSAGES, *others), (*table.notes, note)
-    return dataclasses.replace(
-        table, columns=columns, rows=rows, notes=notes, plain=None, blocks=None
-    )
+    return dataclasses.replace(table, columns=columns, rows=rows, notes=notes)

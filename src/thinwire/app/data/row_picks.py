@@ -7,8 +7,6 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-import numpy as np
-
 from thinwire.app.data import image_values
 
 OBJECTS = "objects"  # the column in which ms-swift has the values of these marks
@@ -29,7 +27,7 @@ class Pick:
 
 
 class RowPicks:
-    """Keeps the same rows, whether it gets them one by one or in batches.
+    """Keeps up to 128 rows, which are spread evenly over those that it is offered.
 
     Attributes:
         first_box: The place of a row that has the mark of a box beside ``OBJECTS``.
@@ -52,17 +50,6 @@ class RowPicks:
         self._count += 1
         if rank < self._bound:
             self._keep(rank, Pick(place, image_values.abridge(row), has_images))
-
-    def add_batch(self, batch: Any, word: str, numbers: np.ndarray) -> None:
-        """Offer the rows of a batch of pyarrow, whose places are ``word`` and ``numbers``."""
-        ranks = np.arange(self._count, self._count + len(batch), dtype=np.uint64) * _STEP % _RANGE
-        self._count += len(batch)
-        for at in np.flatnonzero(ranks < self._bound).tolist():
-            if ranks[at] < self._bound:  # It falls as rows are kept.
-                [row] = batch.slice(at, 1).to_pylist()
-                pick = Pick(f"{word} {numbers[at]}", image_values.abridge(row), False)
-                self._look_for_box(pick.place, row)
-                self._keep(int(ranks[at]), pick)
 
     def _look_for_box(self, place: str, row: Mapping[str, Any]) -> None:
         if self.first_box is None and row.get(OBJECTS):

@@ -58,10 +58,6 @@ class Sample:
         """The names of all columns so far."""
         return (*self._values,)
 
-    def has_values(self, name: str) -> bool:
-        """Return whether a column has had a value so far."""
-        return bool(self._values.get(name))
-
     def add(self, row: Mapping[str, Any]) -> None:
         """Take a later row if it tells something new."""
         if self._is_new(row):

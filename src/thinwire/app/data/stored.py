@@ -15,7 +15,6 @@ import os
 import weakref
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, overload
 
@@ -34,10 +33,10 @@ _ROW = np.dtype(
         *(("size", "<i4"), ("label", "<i4"), ("source", "<i4"), ("kind", "u1")),
     ]
 )
-#: Messages are stored as JSON. Plain ones, which have only a role and a content, have ``APART``
+#: Messages are stored as JSON. Plain ones, which have only a role and a content, have ``_APART``
 #: between these, a byte that UTF-8 lacks.
-TEXT, _UNFINISHED, _MESSAGES, _EXCHANGE, PLAIN_MESSAGES, PLAIN_EXCHANGE = range(6)
-APART = b"\xff"
+_TEXT, _UNFINISHED, _MESSAGES, _EXCHANGE, _PLAIN_MESSAGES, _PLAIN_EXCHANGE = range(6)
+_APART = b"\xff"
 _NO_LABEL = -1
 _MOST_HELD, _MOST_HELD_BYTES = 1000, 1 << 18  # the latter of texts without labels
 _SPREAD = 0x9E3779B97F4A7C15  # an odd number: multiplying by it mixes the order of hashes
@@ -176,13 +175,13 @@ class StoredRecords(Sequence[Record]):
 
     def _record(self, row: Any) -> Record:
         kind, stored = int(row["kind"]), self._read(row)
-        content: Any = unpack(stored) if kind >= PLAIN_MESSAGES else stored.decode()
+        content: Any = _unpack(stored) if kind >= _PLAIN_MESSAGES else stored.decode()
         if kind in (_MESSAGES, _EXCHANGE):
             content = json.loads(content)
         label = None if row["label"] == _NO_LABEL else self._labels[row["label"]]
         path, word = self._sources[row["source"]]
         place = f"{word} {row['number']}" if word else ""
-        is_exchange = kind in (_EXCHANGE, PLAIN_EXCHANGE)
+        is_exchange = kind in (_EXCHANGE, _PLAIN_EXCHANGE)
         return Record(content, label, path, place, is_exchange, kind == _UNFINISHED)
 
 
@@ -206,8 +205,6 @@ class Writer:
         self._pending: list[Record] = []
         self._waiting = 0
         self._at = Position(0, 0)
-        self._aside = ThreadPoolExecutor(1)  # writes while the next texts are read
-        self._written: Future[int] | None = None
 
     def __len__(self) -> int:
         return self._at.count + len(self._pending)
@@ -231,36 +228,6 @@ class Writer:
         is_whole = not first and text is record.content
         self._add(record if is_whole else dataclasses.replace(record, content=text[first:]))
 
-    def extend(
-        self,
-        texts: memoryview,
-        sizes: np.ndarray,
-        labels: np.ndarray | int,
-        source: np.ndarray | int,
-        numbers: np.ndarray,
-        kinds: np.ndarray | int = TEXT,
-    ) -> None:
-        """Write many records at once, whose ``texts`` follow each other."""
-        ends = sizes.cumsum(dtype=np.int64)
-        starts = ends - sizes
-        rows = np.empty(len(sizes), _ROW)
-        contents = map(texts.__getitem__, map(slice, starts.tolist(), ends.tolist()))
-        rows["key"] = np.fromiter(map(xxhash.xxh3_64_intdigest, contents), np.uint64, len(sizes))
-        rows["start"], rows["size"], rows["number"] = starts + self._at.size, sizes, numbers
-        rows["label"], rows["source"], rows["kind"] = labels, source, kinds
-        self._wait()
-        self._written = self._aside.submit(self._content.write, texts)
-        self._rows.write(rows.tobytes())
-        self._at = Position(self._at.count + len(rows), self._at.size + len(texts))
-
-    def label(self, name: str | None) -> int:
-        """Return the number that stands for a label."""
-        return _NO_LABEL if name is None else self._labels.setdefault(name, len(self._labels))
-
-    def source(self, path: str, word: str) -> int:
-        """The number that stands for a file, whose ``word`` is counted: its lines, or its rows."""
-        return self._sources.setdefault((path, word), len(self._sources))
-
     def clear(self) -> None:
         """Forget all records."""
         self.truncate(Position(0, 0))
@@ -273,7 +240,6 @@ class Writer:
     def truncate(self, position: Position) -> None:
         """Discard the records after ``position``."""
         self._flush()
-        self._wait()
         for file, size in (
             (self._content, position.size),
             (self._rows, position.count * _ROW.itemsize),
@@ -285,8 +251,6 @@ class Writer:
     def close(self) -> StoredRecords:
         """Return the records that were written."""
         self._flush()
-        self._wait()
-        self._aside.shutdown()
         self._content.close()
         self._rows.close()
         _describe(self._folder, [*self._labels], [*self._sources])
@@ -298,31 +262,23 @@ class Writer:
         if len(self._pending) == _FLUSHED or self._waiting > _FLUSHED_SIZE:
             self._flush()
 
-    def _wait(self) -> None:
-        """Until all texts are written."""
-        if self._written is not None:
-            self._written.result()
-            self._written = None
-
     def _flush(self) -> None:
         """Write the pending records."""
         records, self._pending, self._waiting = self._pending, [], 0
-        if not records:
-            return
-        contents, kinds = zip(*(_encode(record) for record in records), strict=True)
-        places = [record.place.partition(" ") for record in records]
-        sources = [
-            self.source(record.path, word)
-            for record, (word, _, _) in zip(records, places, strict=True)
-        ]
-        self.extend(
-            memoryview(b"".join(contents)),
-            np.array([len(content) for content in contents]),
-            np.array([self.label(record.label) for record in records]),
-            np.array(sources),
-            np.array([int(number or 0) for _, _, number in places]),
-            np.array(kinds),
-        )
+        start = self._at.size
+        rows = []
+        for record in records:
+            content, kind = _encode(record)
+            key = xxhash.xxh3_64_intdigest(content)
+            word, _, number = record.place.partition(" ")
+            source = self._sources.setdefault((record.path, word), len(self._sources))
+            label = _NO_LABEL
+            if record.label is not None:
+                label = self._labels.setdefault(record.label, len(self._labels))
+            rows.append((start, key, int(number or 0), len(content), label, source, kind))
+            start += self._content.write(content)
+        self._rows.write(np.array(rows, _ROW).tobytes())
+        self._at = Position(self._at.count + len(rows), start)
 
 
 def _describe(folder: Path, labels: Sequence[str], sources: Sequence[tuple[str, str]]) -> None:
@@ -333,17 +289,17 @@ def _describe(folder: Path, labels: Sequence[str], sources: Sequence[tuple[str, 
 def _encode(record: Record) -> tuple[bytes, int]:
     """Return the bytes and the kind of a record."""
     if isinstance(content := record.content, str):
-        return content.encode(), _UNFINISHED if record.unfinished else TEXT
+        return content.encode(), _UNFINISHED if record.unfinished else _TEXT
     if all(len(message) == 2 for message in content):
         texts = (message[key].encode() for message in content for key in ("role", "content"))
-        return APART.join(texts), PLAIN_EXCHANGE if record.exchange else PLAIN_MESSAGES
+        return _APART.join(texts), _PLAIN_EXCHANGE if record.exchange else _PLAIN_MESSAGES
     written = json.dumps(content, ensure_ascii=False, default=str)
     return written.encode(errors="backslashreplace"), _EXCHANGE if record.exchange else _MESSAGES
 
 
-def unpack(content: bytes) -> list[dict[str, str]]:
+def _unpack(content: bytes) -> list[dict[str, str]]:
     """Return plain messages from their stored form."""
-    texts = [text.decode() for text in content.split(APART)]
+    texts = [text.decode() for text in content.split(_APART)]
     return [{"role": r, "content": c} for r, c in zip(texts[::2], texts[1::2], strict=True)]
 
 

@@ -6,7 +6,6 @@ import dataclasses
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.app.data.splits import Part
@@ -33,19 +32,6 @@ WHOLE = Span("")
 
 
 @dataclasses.dataclass(frozen=True)
-class PlainCsv:
-    """A file with a row in each line or in quotes, UTF-8, with all ``columns`` in each row.
-
-    ``above``: how many lines stand above the first row with values.
-    """
-
-    path: Path
-    separator: str
-    above: int
-    columns: tuple[str, ...]
-
-
-@dataclasses.dataclass(frozen=True)
 class Table:
     """Rows with named columns, which each call of ``rows`` reads again.
 
@@ -55,11 +41,9 @@ class Table:
         part: The split that the file itself names for these rows.
         classes: The names of numbered labels, by column.
         notes: Remarks on how it was read, such as ``encoding cp1252``.
-        plain: Set if a large table can be read faster.
         item_classes: The names of numbered labels in lists, by column.
         split: The split that a card or ``#SPLIT`` puts all rows in, whatever names and columns say.
         omitted: Why pieces of the file are in no row, by their places. ``rows`` adds to it.
-        blocks: Yields a file of JSON lines in blocks of whole lines.
         sources: The files on disk that it takes to find these rows.
         is_named: Whether it is named, itself or by a folder that has no texts beside its tables.
     """
@@ -71,12 +55,10 @@ class Table:
     part: str | None = None
     classes: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     notes: tuple[str, ...] = ()
-    plain: PlainCsv | None = None
     item_classes: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     split: Part | None = None
     span: Span = WHOLE
     omitted: dict[str, str] = dataclasses.field(default_factory=dict)
-    blocks: Callable[[], Iterator[bytes]] | None = None
     sources: frozenset[str] = frozenset()
     is_named: bool = False
 

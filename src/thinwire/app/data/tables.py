@@ -34,7 +34,6 @@ _JSON = (".json", ".jsonl", ".ndjson")
 _DESCRIBES = "describes other files"
 _COMPARED = 3  # rows
 _PART = 1 << 20  # characters of a text that are read at a time
-_START = 1 << 10  # bytes
 #: Texts that are never a table, however many commas they have.
 _PROSE = re.compile(
     r"\.(md|markdown|rst|tex|html?|xml|py|ipynb|js|ts|java|c|h|cpp|hpp|cc|rs|go|rb|php|sh|sql|r|toml"
@@ -76,12 +75,14 @@ def read(
     format: str | None = None,
     tagged: bool = False,
     validating: bool = False,
+    encoding: str | None = None,
 ) -> Contents:
     """Read the files that ``files.find`` finds for ``path``.
 
     ``format`` is one of ``FORMATS``, for files that would be detected as something else. With
-    ``tagged``, words with tags are looked for, as in CoNLL files. Raises a one-line DataError if
-    there is nothing to read, or if a file has an obvious fault.
+    ``tagged``, words with tags are looked for, as in CoNLL files. ``encoding`` is the value of
+    ``--data.encoding``. Raises a one-line DataError if there is nothing to read, or if a file has
+    an obvious fault.
     """
     if format not in (None, *FORMATS):
         raise DataError(f"'{format}' is not a file format; there are {', '.join(FORMATS)}")
@@ -94,7 +95,7 @@ def read(
             continue
         try:
             form = None if _is_companion(file) else format
-            content = _read_content(file, form, left_out, tagged)
+            content = _read_content(file, form, encoding, left_out, tagged)
         except _Unreadable as error:
             if file.named:
                 raise DataError(f"{file.name} is {error}") from None
@@ -225,19 +226,14 @@ def _slice_rows(content: Table | Document, first: int, end: int) -> Table | Docu
         return dataclasses.replace(content, parts=lambda: iter([text]), split="train", span=span)
     rows = content.rows
     return dataclasses.replace(
-        content,
-        rows=lambda: itertools.islice(rows(), first, end),
-        plain=None,
-        blocks=None,
-        split="train",
-        span=span,
+        content, rows=lambda: itertools.islice(rows(), first, end), split="train", span=span
     )
 
 
-def read_labels(file: File, left_out: LeftOver) -> list[Table]:
+def read_labels(file: File, encoding: str | None, left_out: LeftOver) -> list[Table]:
     """Return the tables in a file that may list images with their classes; none if it has none."""
     try:
-        content = _read_content(file, None, left_out, has_texts=False)
+        content = _read_content(file, None, encoding, left_out, has_texts=False)
     except _Unreadable:
         return []
     if isinstance(content, Document):
@@ -279,7 +275,12 @@ def _start(table: Table) -> list[list[str]]:
 
 
 def _read_content(
-    file: File, form: str | None, left_out: LeftOver, tagged: bool = False, has_texts: bool = True
+    file: File,
+    form: str | None,
+    encoding: str | None,
+    left_out: LeftOver,
+    tagged: bool = False,
+    has_texts: bool = True,
 ) -> list[Table] | Document:
     """Return the tables or the text in a file.
 
@@ -301,33 +302,42 @@ def _read_content(
     for start, kind in _OTHERS.items():
         if re.match(start, head, re.DOTALL):
             raise _Unreadable(kind)
+    file = dataclasses.replace(file, encoding=encodings.find_declared(head) or encoding or "utf-8")
+    content = _read_text_file(file, head, form, tagged, has_texts)
+    if isinstance(content, Document):
+        return _note_encoding(content, file.encoding)
+    return [_note_encoding(table, file.encoding) for table in content]
+
+
+def _read_text_file(
+    file: File, head: bytes, form: str | None, tagged: bool, has_texts: bool
+) -> list[Table] | Document:
+    """Return the tables or the text in a file that has no binary format."""
+    start = head.decode(file.encoding, "replace")
     is_table = form is not None or _NAMED_TABLE.search(_get_basename(file)) is not None
-    is_trusted = has_texts and is_table and form != "text"
-    encoding = encodings.detect(file, is_trusted)
-    if encoding is None:
+    if encodings.is_binary(start, has_texts and is_table and form != "text"):
+        if is_table or file.ending in (".txt", *_JSON):
+            raise encodings.EncodingError(file, line=1)
         raise _Unreadable("neither a table nor a text")
-    if tagged and form in (None, "text") and (table := conll.read(file, encoding)):
-        return [_note_encoding(table, encoding)]
+    if tagged and form in (None, "text") and (table := conll.read(file)):
+        return [table]
     if form == "text" or (form is None and _PROSE.fullmatch(file.ending)):
-        return _make_document(file, encoding)
-    if form in ("json", "jsonl") or (form is None and _is_json(file, encoding, head)):
-        found = json_rows.read(file, encoding, has_texts)
-        return [_note_encoding(table, encoding) for table in found]
+        return _make_document(file)
+    if form in ("json", "jsonl") or (form is None and _is_json(file, start)):
+        return json_rows.read(file, has_texts)
     if is_table and _WEB_PAGE.match(head):
         raise DataError(f"{file.name} is a web page; open it in a spreadsheet, save it as .xlsx")
-    if table := delimited.read(file, encoding, is_table, has_texts):
-        return [_note_encoding(table, encoding)]
+    if table := delimited.read(file, is_table, has_texts):
+        return [table]
     if is_table:
         raise _Unreadable("a table without a row")
-    return _make_document(file, encoding)
+    return _make_document(file)
 
 
-def _is_json(file: File, encoding: str, head: bytes) -> bool:
+def _is_json(file: File, start: str) -> bool:
     """Return whether it has JSON in it, by its name, or else by its first value."""
-    start = head[:_START].decode(encoding, "ignore").lstrip()
-    return file.ending in _JSON or (
-        start.startswith(("{", "[")) and json_rows.looks_like_json(file, encoding)
-    )
+    has_bracket = start.lstrip().startswith(("{", "["))
+    return file.ending in _JSON or (has_bracket and json_rows.looks_like_json(file))
 
 
 def _note_encoding(content: _Content, encoding: str) -> _Content:
@@ -337,10 +347,10 @@ def _note_encoding(content: _Content, encoding: str) -> _Content:
     return dataclasses.replace(content, notes=(f"encoding {encoding}", *content.notes))
 
 
-def _make_document(file: File, encoding: str) -> Document:
+def _make_document(file: File) -> Document:
     def parts() -> Iterator[str]:
-        with encodings.open_text(file, encoding) as stream:
+        with encodings.open_text(file) as stream:
             while part := stream.read(_PART):
                 yield part
 
-    return _note_encoding(Document(file.name, parts), encoding)
+    return Document(file.name, parts)

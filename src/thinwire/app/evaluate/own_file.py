@@ -48,14 +48,14 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
         config.train, samples=trained.train.samples, quick=trained.train.quick
     )
     model = dataclasses.replace(config.model, context=trained.model.context)
-    config = ResolvedConfig.freeze(
-        config, data=dataclasses.replace(trained.data, path=path), model=model, train=train
-    )
+    encoding = config.data.encoding or trained.data.encoding
+    files_read = dataclasses.replace(trained.data, path=path, encoding=encoding)
+    config = ResolvedConfig.freeze(config, data=files_read, model=model, train=train)
     try:
         if is_named or (is_copy and not has_outlived_files(trained.data, run_folder.folder)):
             config, data = load_scored_data(config, run_folder.folder, None)
         else:
-            data = task_of(config).load_data(config)
+            data = task_of(config).load_data(config.with_sampled_data())
     except ConfigError:  # The run could not have been trained on them.
         data = None
 

@@ -177,7 +177,9 @@ def _read_expected(prompt: Prompt, asker: Asker) -> str | None:
 
 def _read_rows(config: Config) -> dict[str, str]:
     """Return the JSON of the rows in the user's files, with all their columns, by their places."""
-    contents = row_chats.gather_chats(tables.read(str(config.data.path), config.data.format))
+    data = config.data
+    contents = tables.read(str(data.path), data.format, encoding=data.encoding)
+    contents = row_chats.gather_chats(contents)
     rows = {}
     counts = collections.Counter[str]()
     for table in contents.tables:

@@ -27,7 +27,6 @@ from thinwire.app.planning.resolve.images import check_image_settings
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.planning.threads import count_idle_threads
 from thinwire.app.tasks.base import Data, share_models
-from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
 from thinwire.app.tasks.pretrained.texts import Texts
 from thinwire.app.tasks.registry import task_of
 from thinwire.pipeline.single_process import process_group
@@ -77,7 +76,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     """
     config = resolve(request.compose_survey())
     torch.set_num_threads(count_idle_threads(config))
-    data = task_of(config).load_data(config.with_estimated_lengths(), scratch)
+    data = task_of(config).load_data(config.with_sampled_data(), scratch)
     check_image_settings(ResolvedConfig.freeze(config, machines=len(surveyor.machines.sites)), data)
     with process_group():
         choice = _arrange(config, data, surveyor, request)
@@ -103,7 +102,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     first = search.sites.sites[best.layout.order[0]]
     return report.results_to_dict(search, candidates, best, changes) | {
         "fits": True,
-        "is_sampled": isinstance(data, Texts) and isinstance(data.train, StoredSplit),
+        "is_sampled": isinstance(data, Texts) and data.train.is_sampled,
         "model_kind": fit.config.model.kind,
         "dtype": fit.config.model.dtype,
         "batch": search.work.batch,

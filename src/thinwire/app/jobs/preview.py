@@ -127,15 +127,17 @@ def build_data_preview(config: Config) -> dict[str, Any]:
         return data_sets[0] | {"mix": data_sets}
     is_vision = KINDS[config.model.kind] in (VISION, IMAGE_CLASSIFIER)
     try:
-        if is_vision or (config.model.path is None and pictures.are_meant(path)):
-            return _build_image_preview(path, config.data.label)
+        if is_vision or (
+            config.model.path is None and pictures.are_meant(path, config.data.encoding)
+        ):
+            return _build_image_preview(config, path)
         return _build_text_preview(config, path)
     except DataError as error:
         raise ConfigError(str(error)) from None
 
 
-def _build_image_preview(path: str, label: str | None) -> dict[str, Any]:
-    images = pictures.find(path, label=label)
+def _build_image_preview(config: Config, path: str) -> dict[str, Any]:
+    images = pictures.find(path, config.data.label, config.data.encoding)
     if images is None:
         raise ConfigError(f"{path} has no images")
     sizes = {name: len(split.labels) for name, split in images.parts.items()}

@@ -108,7 +108,7 @@ def _shrink_and_save(
     device = devices.activate(select_device(config.device))
     screen = console(config.json)
     with waiting(screen, "reading the data and the model …"):
-        data = task.load_data(config.with_estimated_lengths())
+        data = task.load_data(config.with_sampled_data())
         if data.images is not None:
             raise ConfigError(f"{data.source} has images, but a language model is shrunk on texts")
         model = task.build_model(config, data)

@@ -187,7 +187,7 @@ def _begin_run(request: RunRequest, stack: contextlib.ExitStack) -> Job:
         return replace(job, config=arranging.compose_survey(), request=arranging)
     # An arrangement would replace the --address and --machines of train, which has no --nodes.
     config = compose(given, recipe, arrangement if machines.nodes else None)
-    return replace(job, config=config.with_estimated_lengths() if job.is_doctor else config)
+    return replace(job, config=config.with_sampled_data() if job.is_doctor else config)
 
 
 def _apply_preset(job: Job, preset: Preset, stack: contextlib.ExitStack) -> tuple[Job, Recipe]:

@@ -22,7 +22,7 @@ _OF_TRAINING = (
     *("threads", "export_to", "push", "log", "trace"),
 )
 #: The settings that do not hold for other data.
-_OF_DATA = ("train.samples", "train.quick", "data.mix", "data.turns")
+_OF_DATA = ("train.samples", "train.quick", "data.mix", "data.turns", "data.encoding")
 
 
 def load_to_evaluate(folder: Path, given: dict[str, Any], generates: bool = False) -> Config:

@@ -8,9 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.batches import Samples, spaced_indices
-from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit, WindowSamples
 from thinwire.app.tasks.pretrained.pairs import Pairs, PairSamples
-from thinwire.app.tasks.pretrained.parts import TextSplit
 from thinwire.app.tasks.pretrained.places import Place, decompress_locations
 from thinwire.app.tasks.pretrained.preferences.samples import PreferenceSamples
 from thinwire.app.tasks.pretrained.samples import TextSamples
@@ -59,18 +57,14 @@ def _truncate_list(items: list[str], limit: int) -> list[str]:
 def _find_source_locations(data: Data, samples: Samples, indices: Sequence[int]) -> list[Place]:
     """Return the places of all texts in these samples, or nothing if they are not known."""
     if isinstance(samples, PreferenceSamples) and isinstance(data, Texts):
-        assert isinstance(data.train, TextSplit)
         pairs = spaced_indices(len(samples.tokens) // 2, samples.limit)[list(indices)].tolist()
         return [] if data.train.places is None else decompress_locations(data.train.places, pairs)
     if isinstance(samples, PairSamples):
         samples = samples.inputs
-    if not isinstance(data, Texts | Pairs) or not isinstance(samples, TextSamples | WindowSamples):
+    if not isinstance(data, Texts | Pairs) or not isinstance(samples, TextSamples):
         return []
     split = data.train
     texts = (text for index in indices for text in samples.find_texts(index))
-    if isinstance(split, StoredSplit):
-        records = (split.records[text] for text in texts)
-        return [(record.path, record.place) for record in records]
     if split.places is None:
         return []
     return decompress_locations(split.places, texts)

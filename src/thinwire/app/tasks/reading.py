@@ -17,7 +17,7 @@ def make_gpt_data_request(data: DataConfig) -> Request:
     columns = Wanted(labelled=False, plain=True)
     # Its validation text is held in memory, which data that are large enough to be stored exceed.
     fraction = DataConfig().held_out if data.is_whole else data.held_out
-    return Request(data.path, columns, data.format, fraction=fraction, seed=data.seed)
+    return Request(data.path, columns, data.format, None, (), fraction, data.seed, data.encoding)
 
 
 def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -> Request:
@@ -43,9 +43,8 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
         unanswered=bool(data.unanswered) and not config.train.dpo,
     )
     names = tuple(classes or ())
-    return Request(
-        data.path, columns, data.format, data.validation_path, names, data.held_out, data.seed
-    )
+    split = data.validation_path, names, data.held_out, data.seed
+    return Request(data.path, columns, data.format, *split, data.encoding)
 
 
 def why_field_unused(field: Field) -> str:

@@ -39,9 +39,9 @@ def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[
 
 def _list_image_files(data: DataConfig) -> frozenset[str]:
     assert data.path is not None
-    images = pictures.find(data.path, data.label)
+    images = pictures.find(data.path, data.label, data.encoding)
     if images is None:
         raise DataError(f"no images in {data.path}")
     if data.validation_path is not None:
-        images = pictures.add_validation(images, data.validation_path, data.label)
+        images = pictures.add_validation(images, data.validation_path, data.label, data.encoding)
     return images.sources

@@ -21,10 +21,10 @@ def read(folder, loss="all", **stored):
     return RunInfo.read(folder)
 
 
-def test_the_rules_leave_the_given_settings_and_the_request(tmp_path):
-    settings = {"data.rules": 8, "train.lr": 0.1}
+def test_removed_settings_leave_the_given_settings_and_the_request(tmp_path):
+    settings = {"data.rules": 8, "data.estimate_lengths": True, "train.lr": 0.1}
     stored = {"given": {"settings": settings}, "arrange": {"recipe": {"others": settings}}}
-    assert entries.drop_rules(stored, tmp_path) == {
+    assert entries.drop_removed_settings(stored, tmp_path) == {
         "given": {"settings": {"train.lr": 0.1}},
         "arrange": {"recipe": {"others": {"train.lr": 0.1}}},
     }

@@ -6,12 +6,16 @@ import multiprocessing
 
 import pytest
 import torch
+import transformers
 
 from tests.app.tasks.pretrained import marked
 from tests.app.tasks.pretrained.marked import MARKS
+from tests.app.train_line import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data import formats, large, stored
+from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.tasks.pretrained import large_split
+from thinwire.app.tasks.registry import task_of
 
 CHATS = ("--data.loss=assistant", "--data.pack=false")
 
@@ -114,3 +118,59 @@ def test_several_processes_give_the_samples_of_one(model, tmp_path, monkeypatch,
     assert (together.sha256, together.left_out) == (alone.sha256, alone.left_out)
     assert torch.equal(together.train.tokens.ids, alone.train.tokens.ids)
     assert {*multiprocessing.active_children()} <= {*others}
+
+
+def write_reviews(path, count):
+    """Write texts of two classes, of which a few are very long, and return them."""
+    sizes = [40 if number % 97 == 50 else 1 + number % 5 for number in range(count)]
+    texts = [" ".join(MARKS[number : number + size]) for number, size in enumerate(sizes)]
+    rows = [{"text": text, "label": "ab"[number % 2]} for number, text in enumerate(texts)]
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return rows
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_a_classifier_gets_the_tokens_and_the_label_of_each_record(
+    model, tmp_path, monkeypatch, workers
+):
+    monkeypatch.setattr(large_split, "_count_workers", lambda: workers)
+    rows = write_reviews(tmp_path / "a.jsonl", 800)
+    options = [f"--data.path={tmp_path}/a.jsonl", "--model.kind=classifier", "--data.validation=0"]
+    data, splits, _ = marked.load(model, *options, scratch=tmp_path)
+    batch = splits.training.get_batch(torch.arange(len(splits.training)))
+    samples = zip(batch.inputs.tolist(), batch.lengths, batch.target, strict=True)
+    found = [(ids[:length], data.classes[label]) for ids, length, label in samples]
+    tokenize = transformers.AutoTokenizer.from_pretrained(model)
+    expected = [
+        (tokenize(row["text"], truncation=True, max_length=32).input_ids, row["label"])
+        for row in rows
+    ]
+    assert sorted(found) == sorted(expected)
+    assert data.cut == 8
+
+
+def test_a_classifier_refuses_a_long_text_as_in_a_small_file(model, tmp_path):
+    with (tmp_path / "a.csv").open("w") as file:
+        print("text,label", "m1,a", "m2,b", "m3 " * 3000 + ",a", sep="\n", file=file)
+    options = [f"--data.path={tmp_path}/a.csv", "--model.kind=classifier", "--data.validation=0"]
+    with pytest.raises(ConfigError, match=r"a\.csv line 4 has 3,000 tokens.*--model\.context"):
+        marked.load(model, *options, "--model.context=0")
+
+
+@pytest.mark.long_except("classifier")
+@pytest.mark.parametrize("kind", ["classifier", "packed", "split"])
+def test_a_sample_stands_for_all_records_until_a_run_needs_them(model, tmp_path, kind):
+    write_reviews(tmp_path / "a.jsonl", 2000)
+    words = [f"--model.path={model}", f"--data.path={tmp_path}/a.jsonl", "--model.context=32"]
+    words += {"classifier": ["--model.kind=classifier"], "split": ["--data.pack=false"]}.get(
+        kind, []
+    )
+    config = complete_config(read_arguments(words))
+    task = task_of(config)
+    sample = task.load_data(config.with_sampled_data(), tmp_path)
+    whole = task.load_data(config, tmp_path)
+    assert len(sample.train.tokens) < len(whole.train.tokens) / 4
+    assert sample.sha256 == whole.sha256
+    estimated, real = (task.build_splits(config, data).training for data in (sample, whole))
+    assert len(estimated) == pytest.approx(len(real), rel=0.2)
+    assert estimated.max_width() == real.max_width() == 32

@@ -1,7 +1,6 @@
 """``thinwire data`` shows the samples, the masks and the omissions of the run."""
 
 import datetime
-import json
 
 import pytest
 import torch
@@ -12,7 +11,6 @@ from tests.app.data.test_accounting import said, write
 from tests.app.tasks.pretrained import test_seq2seq
 from tests.app.train_line import read_arguments
 from tests.models import saved
-from thinwire.app.data import large
 from thinwire.app.jobs.preview import build_data_preview
 from thinwire.app.planning.resolve.choosing import choose_defaults
 from thinwire.app.planning.resolve.consistency import complete_config
@@ -118,23 +116,6 @@ def test_reasoning_is_learned_under_any_name_or_counted(written, count, tmp_path
     lost = {one["what"]: one["count"] for one in shown["left_out"]}
     assert lost.get("'reasoning_content' of assistant messages") == count
     assert ("red" in shown["samples"][0]["tokens"]) == (count is None)
-
-
-@pytest.mark.long
-def test_stored_chats_are_packed_and_split_without_losing_their_answers(tmp_path, monkeypatch):
-    texts = saved.texts(400)
-    rows = [
-        {"messages": said(t, " ".join([t] * (1 + 5 * (n % 20 == 0))))} for n, t in enumerate(texts)
-    ]
-    words = [f"--model.path={saved.save(tmp_path / 'm', max_position_embeddings=64)}"]
-    words += [f"--data.path={write(tmp_path / 'a.jsonl', rows)}", "--data.validation=0"]
-    small = both(*words, "--data.loss=assistant")[2]
-    monkeypatch.setattr(large, "TOKENIZED", 0)
-    _, data, stored = both(*words, "--data.loss=assistant", "--data.estimate-lengths")
-    found, expected = (s.get_batch(torch.arange(len(s))).target for s in (stored, small))
-    assert 0.99 < (found != -100).sum() / (expected != -100).sum() <= 1
-    assert len(stored) < 1.25 * len(small)
-    assert "% of the tokens are cut off" in json.dumps(data.notes)
 
 
 def test_a_run_keeps_the_date_that_its_template_writes(tmp_path):

@@ -25,12 +25,12 @@ from thinwire.utils.errors import DataError
 _LABELS = ("label", "labels", "fine label", "class")
 
 
-def find(path: str, label: str | None = None, validating: bool = False) -> Pictures | None:
+def find(path: str, label: str | None, encoding: str | None, validating: bool) -> Pictures | None:
     """Return the images in the tables that ``path`` stands for; None where no column has any.
 
     ``label``: the column with their classes, None to find it.
     """
-    contents = tables.read(path, validating=validating)
+    contents = tables.read(path, validating=validating, encoding=encoding)
     root = files.get_roots(path)
     named = places.assign_tables([places.split_below(t.path, root) for t in contents.tables])
     rows_of: dict[Part, list[_Rows]] = {}

@@ -89,6 +89,7 @@ def label_by_tables(
     images: Sequence[Placed],
     other_files: Iterable[File],
     label_column: str | None,
+    encoding: str | None,
     left_out: LeftOver,
 ) -> Pictures | None:
     """Return the images with the classes that tables give them, or None if no table does.
@@ -98,11 +99,12 @@ def label_by_tables(
         images: The image files that were found there.
         other_files: The files beside them, of which some may be tables.
         label_column: The column with the classes, or None to detect it.
+        encoding: The value of ``--data.encoding``.
         left_out: Receives the files and rows that are not used.
     """
     index = _ImageIndex(file for _, file in images)
     folder_splits = _find_folder_splits(images)
-    all_tables = [*_iter_tables(other_files, left_out)]
+    all_tables = [*_iter_tables(other_files, encoding, left_out)]
     roots = files.get_roots(path)
     table_places = [places.split_below(table.path, roots) for table in all_tables]
     table_splits = places.assign_tables(table_places)
@@ -193,10 +195,12 @@ def _build_split(images: Iterable[_LabelledImage], class_of_label: dict[str, str
 # Step 1: the tables and their columns.
 
 
-def _iter_tables(other_files: Iterable[File], left_out: LeftOver) -> Iterator[Table]:
+def _iter_tables(
+    other_files: Iterable[File], encoding: str | None, left_out: LeftOver
+) -> Iterator[Table]:
     for file in other_files:
         if file.ending in _TABLE_ENDINGS and not _SAMPLE_SUBMISSION.fullmatch(_get_stem(file)):
-            yield from tables.read_labels(file, left_out)
+            yield from tables.read_labels(file, encoding, left_out)
         else:
             left_out.add(file.name, "no picture")
 

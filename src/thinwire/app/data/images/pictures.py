@@ -46,11 +46,14 @@ class _NoClassesError(DataError):
     """Images that no folders divide into classes."""
 
 
-def find(path: str, label: str | None = None, validating: bool = False) -> Pictures | None:
+def find(
+    path: str, label: str | None = None, encoding: str | None = None, validating: bool = False
+) -> Pictures | None:
     """Return the images of ``path``, or None if there are none.
 
-    ``label`` is the column with the classes, if a table has them. ``validating`` is as in
-    ``files.find``. Raises a one-line DataError if the classes can't be determined.
+    ``label`` is the column with the classes, if a table has them, and ``encoding`` is that of the
+    table. ``validating`` is as in ``files.find``. Raises a one-line DataError if the classes can't
+    be determined.
     """
     confinement.check(path)
     root = files.get_roots(path)
@@ -66,13 +69,13 @@ def find(path: str, label: str | None = None, validating: bool = False) -> Pictu
             else:
                 beside.append(file)
         if any(columnar.is_columnar(file.head(8)) for file in beside) and (
-            stored := image_tables.find(path, label, validating)
+            stored := image_tables.find(path, label, encoding, validating)
         ):
             return stored
         if pictures:
             if sliced := next((f.entry for _, f in pictures if "[" in (f.entry.spec or "")), None):
                 raise DataError(f"{sliced.place}{sliced.suffix}: only tables of images are sliced")
-            return _label_images(path, pictures, beside, label, left_out)
+            return _label_images(path, pictures, beside, label, encoding, left_out)
     return None
 
 
@@ -81,6 +84,7 @@ def _label_images(
     found: list[Placed],
     beside: Sequence[File],
     label: str | None,
+    encoding: str | None,
     left_out: LeftOver,
 ) -> Pictures:
     """Images with their classes: by their folders, else by a table beside them, else by their
@@ -88,7 +92,7 @@ def _label_images(
     in_folders = copy.deepcopy(left_out)
 
     def from_table() -> Pictures | None:
-        return lists.label_by_tables(path, found, beside, label, copy.deepcopy(left_out))
+        return lists.label_by_tables(path, found, beside, label, encoding, copy.deepcopy(left_out))
 
     has_list = label is not None or lists.has_metadata(beside)
     if has_list and (pictures := from_table()):
@@ -104,7 +108,7 @@ def _label_images(
         return pictures
 
 
-def are_meant(path: str) -> bool:
+def are_meant(path: str, encoding: str | None = None) -> bool:
     """Whether ``path`` stands for images rather than for texts: most files are, or tables have
     some."""
     if Path(path).is_dir() and arrays.find_root(Path(path)):
@@ -112,31 +116,33 @@ def are_meant(path: str) -> bool:
     for packed in (False, True):
         every = list(files.find(path, LeftOver(), packed))
         if count := sum(map(is_called_one, every)):
-            return 2 * count > len(every) and not _has_chats(every)
+            return 2 * count > len(every) and not _has_chats(every, encoding)
     heads = ((file, file.head()) for file in every[:_FEW])
     table = next((columnar.read(file, h) for file, h in heads if columnar.is_columnar(h)), None)
     has_images = table is not None and image_tables.find_image_column(table) is not None
-    return has_images and not _has_chats(every)
+    return has_images and not _has_chats(every, encoding)
 
 
-def _has_chats(every: Sequence[File]) -> bool:
+def _has_chats(every: Sequence[File], encoding: str | None) -> bool:
     """Return whether one of the first tables has chats, whose images then have no classes."""
     wanted = columns.Wanted(labelled=False, images=True)
     for file in [file for file in every if file.path and not is_called_one(file)][:_FEW]:
         with contextlib.suppress(DataError):
-            for table in tables.read(str(file.path)).tables:
+            for table in tables.read(str(file.path), encoding=encoding).tables:
                 _, row = next(table.rows(), ("", {}))
                 if column_detection.detect_columns(table.columns, [row], wanted, "").kind != "text":
                     return True
     return False
 
 
-def add_validation(pictures: Pictures, path: str, label: str | None = None) -> Pictures:
+def add_validation(
+    pictures: Pictures, path: str, label: str | None = None, encoding: str | None = None
+) -> Pictures:
     """Return ``pictures`` with the images of ``path`` as the validation split.
 
     If ``path`` has several splits, its validation split is taken, or else its test split.
     """
-    others = find(path, label, validating=True)
+    others = find(path, label, encoding, validating=True)
     if others is None:
         raise DataError(f"{path} has no images to validate on")
     named = _make_class_lookup(pictures.classes)

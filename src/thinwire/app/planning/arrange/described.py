@@ -42,7 +42,7 @@ def prepare_search(
     threads = config.threads or min(torch.get_num_threads(), count_idle_threads(config))
     torch.set_num_threads(threads)
     device = select_device(config.device)
-    data = task_of(config).load_data(config.with_estimated_lengths())
+    data = task_of(config).load_data(config.with_sampled_data())
     facts = describe_device(config, device)
     del facts["memory"]
     usable = [dataclasses.replace(site, memory=USABLE_SHARE * site.memory) for site in sites.sites]

@@ -124,7 +124,7 @@ def _describe_task_data(
 ) -> tuple[int, int, str, Sequence[str]]:
     """Return the numbers of training and validation samples, a line on them, and their classes."""
     task = task_of(config)
-    data = task.load_data(config, scratch)
+    data = task.load_data(config.with_sampled_data(), scratch)
     splits = task.build_splits(config, data)
     return splits.training.epoch_size, len(splits.validation), data.description, data.class_names
 

@@ -19,7 +19,7 @@ from thinwire.app.config.given import Given
 from thinwire.app.config.spelling import CONFIG_FILE, read_tables
 from thinwire.app.runs.migration.exports import is_early_export
 from thinwire.app.runs.migration.secrets import KEY_FILE
-from thinwire.app.runs.migration.settings import RULES
+from thinwire.app.runs.migration.settings import REMOVED
 
 Entries = dict[str, Any]
 
@@ -46,16 +46,16 @@ def migrate_entries(stored: Entries, folder: Path) -> Entries:
     return entries
 
 
-def drop_rules(entries: Entries, folder: Path) -> Entries:
-    """A run that began from a stored ``config.toml`` was given ``data.rules``."""
+def drop_removed_settings(entries: Entries, folder: Path) -> Entries:
+    """A run that began from a stored ``config.toml`` was given settings that are gone."""
     names = entries.keys() & {"given", "arrange"}
-    return {name: _remove_key(entries[name], RULES) for name in names}
+    return {name: _remove_settings(entries[name]) for name in names}
 
 
-def _remove_key(value: Any, key: str) -> Any:
+def _remove_settings(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
-    return {name: _remove_key(inner, key) for name, inner in value.items() if name != key}
+    return {name: _remove_settings(x) for name, x in value.items() if name not in REMOVED}
 
 
 def note_meeting(entries: Entries, folder: Path) -> Entries:
@@ -137,7 +137,7 @@ def _name_arrange(stored: Mapping[str, Any]) -> str:
 
 
 _STEPS = (
-    drop_rules,
+    drop_removed_settings,
     note_meeting,
     note_export,
     note_files_digest,

@@ -106,8 +106,10 @@ def _parse_settings(tables: dict[str, Any], path: Path) -> tuple[Settings, int |
     """Return the settings in the tables of a TOML file, and apart from them ``data.rules``."""
     data = tables.get("data")
     rules = None
-    if isinstance(data, dict) and type(data.get("rules")) is int:
-        rules = data.pop("rules")
+    if isinstance(data, dict):
+        data.pop("estimate_lengths", None)
+        if type(data.get("rules")) is int:
+            rules = data.pop("rules")
     return spelling.flatten_tables(tables, path), rules
 
 

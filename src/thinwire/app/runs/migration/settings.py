@@ -15,8 +15,9 @@ from thinwire.app.runs.migration.shards import TEXT_MODEL_PREFIXES
 
 Settings = dict[str, Any]
 
-#: This setting had the number of a run's format, up to 10.
-RULES = "data.rules"
+#: The first had the number of a run's format, up to 10. With the second, a run tokenized large data
+#: during training, and so gets other samples today.
+REMOVED = ("data.rules", "data.estimate_lengths")
 
 
 def migrate_settings(stored: Settings, number: int, family: str) -> Settings:
@@ -42,7 +43,7 @@ def keep_later_features_off(settings: Settings) -> Settings:
     """Each of these would change the rows that links have cached, or their bits."""
     if settings.get("model.kind") != "causal-lm":
         return {}
-    off = {"pipeline.share_prefix": False, "plan.max_kl": None, "data.estimate_lengths": True}
+    off = {"pipeline.share_prefix": False, "plan.max_kl": None}
     return {name: value for name, value in off.items() if name not in settings}
 
 

@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
@@ -77,7 +77,7 @@ class LargeSplit(NamedTuple):
         targets: The number of targets from each file.
         faults: The records among these that can't be used.
         largest_token: The highest id.
-        notes: A note if only a part of the records has been tokenized.
+        num_taken: The number of records that have been tokenized.
     """
 
     split: TextSplit
@@ -86,7 +86,7 @@ class LargeSplit(NamedTuple):
     targets: collections.Counter[str]
     faults: Faults
     largest_token: int
-    notes: list[str]
+    num_taken: int
 
 
 class _Chunk(NamedTuple):
@@ -109,8 +109,10 @@ class _Tokenized(NamedTuple):
 def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | None) -> LargeSplit:
     """Tokenize as many records as the run needs, and add what is counted to ``builder``.
 
+    For a job that trains nothing, a sample of the records stands for all.
+
     Args:
-        builder: The builder of a causal language model's samples.
+        builder: The builder of a language model's or a classifier's samples.
         dataset: The records, of which those of the training split are tokenized.
         scratch: The folder for the spool; by default, the system's temporary one.
 
@@ -122,8 +124,7 @@ def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | Non
     records = dataset.train
     assert isinstance(records, StoredRecords)
     needed = count_needed_samples(config) or math.inf
-    order = epoch_order(len(records), config.data.seed, -2 - config.train.seed).numpy()
-    chunks = _cut_chunks(order, records.sizes)
+    chunks, is_sampled = _choose_chunks(config, records)
     writer = _SplitWriter(Spool(scratch), config.train.seed)
     digest = hashlib.sha256(records.sha256.encode())
     faults = Faults()
@@ -140,7 +141,7 @@ def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | Non
             hashes.append(result.hashes)
             faults.extend(result.faults)
             # A file that is all wrong fails early.
-            tried = Tried.ALL if done == len(chunks) else Tried.SOME
+            tried = Tried.ALL if done == len(chunks) and not is_sampled else Tried.SOME
             check_faults(dataset.unusable, faults, rows, tried)
             if done <= _FIRST_BLOCK:
                 digest.update(result.arrays["ids"].tobytes() + result.arrays["starts"].tobytes())
@@ -152,18 +153,35 @@ def tokenize_stored(builder: SplitBuilder, dataset: Records, scratch: Path | Non
                 if writer.num_samples >= needed:
                     break
     taken = np.concatenate(chunks[:done])
-    check_truncated_share(config, builder.num_truncated, len(taken), builder.context)
-    notes = []
-    if done < len(chunks):
+    if not builder.classes:
+        check_truncated_share(config, builder.num_truncated, len(taken), builder.context)
+    if len(taken) < len(records):
         check_faults([], faults, count_by_file(records.select(taken)), Tried.DRAWN)
-        notes.append(
-            f"the steps need only a part of the data, so {len(taken):,} of {len(records):,} "
-            "records are drawn at random and tokenized; the counts are of these"
-        )
-    split = writer.finish(is_partial=done < len(chunks))
+    if is_sampled:
+        writer.repeat_order(_compute_scale(builder, records, np.unique(taken)))
+    split = writer.finish(is_partial=len(taken) < len(records))
     # A chunk's pieces of a long text end at other places than the stored ones.
     trained = np.unique(np.concatenate([hash_records(records)[taken], *hashes]))
-    return LargeSplit(split, digest.digest(), trained, targets, faults, writer.largest_token, notes)
+    return LargeSplit(
+        split, digest.digest(), trained, targets, faults, writer.largest_token, len(taken)
+    )
+
+
+def _choose_chunks(config: Config, records: StoredRecords) -> tuple[list[np.ndarray], bool]:
+    """Return the records of each chunk, and whether they are only a sample."""
+    order = epoch_order(len(records), config.data.seed, -2 - config.train.seed).numpy()
+    chunks = _cut_chunks(order, records.sizes)
+    if not config.data.takes_sample or len(chunks) <= 2 * _FIRST_BLOCK:
+        return chunks, False
+    # The first block gives the digest, and the longest record the memory that a step needs.
+    return [*chunks[:_FIRST_BLOCK], np.array([records.sizes.argmax()])], True
+
+
+def _compute_scale(builder: SplitBuilder, records: StoredRecords, taken: np.ndarray) -> float:
+    """Return how many times the samples of the ``taken`` records all records would give."""
+    if builder.packed or (records.are_texts and not builder.classes):  # Texts are joined or split.
+        return float(records.sizes.sum() / records.sizes[taken].sum())
+    return len(records) / len(taken)
 
 
 def _ends_block(num_chunks: int) -> bool:
@@ -223,6 +241,8 @@ class _SplitWriter:
                 spool.append(name, arrays.get(name, np.full(len(ids), default)))
         spool.append("ids", ids)
         spool.append("places", arrays["places"])
+        if "labels" in arrays:
+            spool.append("labels", arrays["labels"])
         spool.append("starts", arrays["starts"][1:] + self._num_tokens)
         if "spans" in arrays:
             spool.append("spans", arrays["spans"] + self._num_tokens)
@@ -239,20 +259,35 @@ class _SplitWriter:
         self._spool.append("order", first + order.numpy())
         self._num_shuffled = self.num_samples
 
+    def repeat_order(self, scale: float) -> None:
+        """Let the samples recur, until their order is ``scale`` times as long."""
+        count = math.ceil((scale - 1) * self.num_samples)
+        self._spool.append("order", np.resize(np.arange(self.num_samples), count))
+
     def finish(self, is_partial: bool) -> TextSplit:
         """Return the split of all chunks."""
         split = TextSplit.from_arrays({name: x.map() for name, x in self._spool.arrays.items()})
         return dataclasses.replace(split, is_partial=is_partial, spool=self._spool)
 
 
+class _Settings(NamedTuple):
+    """What another process needs to know of a ``SplitBuilder`` and of its tokenizer."""
+
+    config: Config
+    classes: Sequence[str]
+    context: int
+    packed: bool
+    pad_id: int | None
+    thinking: str | None
+
+
 class _ChunkTokenizer:
     """Turns chunks into arrays, with the settings of a builder in this process or in another."""
 
-    def __init__(self, config: Config, packed: bool, thinking: str | None) -> None:
-        self._config = config
-        self._packed = packed
-        self._tokenizer = Tokenizer.from_config(config)
-        self._tokenizer.thinking_mode = thinking
+    def __init__(self, settings: _Settings) -> None:
+        self._settings = settings
+        self._tokenizer = Tokenizer.from_config(settings.config)
+        self._tokenizer.thinking_mode = settings.thinking
         self._tokenizer.skip_offsets("A trial, in 2 lines:\n  déjà vu.")
 
     def __call__(self, chunk: _Chunk) -> _Tokenized:
@@ -260,7 +295,7 @@ class _ChunkTokenizer:
         try:
             return self._tokenize(chunk, faults)
         except ConfigError:
-            usable = keep_usable(self._config, self._tokenizer, chunk.records, faults)
+            usable = keep_usable(self._settings.config, self._tokenizer, chunk.records, faults)
         leads = {id(chunk.records[at]): lead for at, lead in chunk.leads.items()}
         moved = {at: leads[id(record)] for at, record in enumerate(usable) if id(record) in leads}
         return self._tokenize(_Chunk(usable, moved), faults)
@@ -271,8 +306,8 @@ class _ChunkTokenizer:
         if tokenizer.bos_id is None:  # Otherwise a piece's first token is predicted from BOS.
             ends = {at: tokenizer.encode_verbatim(text) for at, text in chunk.leads.items()}
             leads = {at: ids[-1] for at, ids in ends.items() if ids}
-        context = self._config.model.context
-        builder = SplitBuilder(self._config, tokenizer, (), context, self._packed)
+        config, classes, context, packed, pad_id, _ = self._settings
+        builder = SplitBuilder(config, tokenizer, classes, context, packed, pad_id=pad_id)
         split = builder.pack_split(builder.build_split(chunk.records, leads))
         targets = count_targets_by_file(split)
         hashes = hash_trained(chunk.records)
@@ -285,17 +320,21 @@ def _map_chunks(
     builder: SplitBuilder, chunks: Iterator[_Chunk], count: int
 ) -> Generator[_Tokenized]:
     """Yield the results of ``count`` chunks in order, from several processes if that pays."""
-    # With a context, a long chat is truncated and counted, instead of refusing the whole file.
-    model = dataclasses.replace(builder.config.model, context=builder.context)
-    config = dataclasses.replace(builder.config.draft(), model=model)
-    settings = config, builder.packed, builder.tokenizer.thinking_mode
+    config = builder.config.draft()
+    # With a context, a long text is truncated and counted, instead of refusing the whole file. A
+    # classifier refuses it as in a small file, unless its run has begun and must go on.
+    if not builder.classes or config.data.is_split:
+        model = dataclasses.replace(config.model, context=builder.context)
+        config = dataclasses.replace(config, model=model)
+    layout = builder.classes, builder.context, builder.packed, builder.pad_id
+    settings = _Settings(config, *layout, builder.tokenizer.thinking_mode)
     workers = _count_workers() if count >= _MIN_PARALLEL_CHUNKS else 1
     if workers == 1:
-        yield from map(_ChunkTokenizer(*settings), chunks)
+        yield from map(_ChunkTokenizer(settings), chunks)
         return
     # Templates are rendered in Python, so threads would take turns.
     start = multiprocessing.get_context("fork" if sys.platform == "linux" else "spawn")
-    pool = ProcessPoolExecutor(workers, start, _start_worker, (os.getpid(), *settings))
+    pool = ProcessPoolExecutor(workers, start, _start_worker, (os.getpid(), settings))
     try:
         with warnings.catch_warnings():  # Python 3.12 warns of threads, which no worker needs.
             warnings.simplefilter("ignore", DeprecationWarning)
@@ -321,14 +360,14 @@ def _count_workers() -> int:
 _WORKER: list[_ChunkTokenizer] = []  # A pool has no other way to keep the state of a process.
 
 
-def _start_worker(parent: int, config: Config, packed: bool, thinking: str | None) -> None:
+def _start_worker(parent: int, settings: _Settings) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent ends the pool.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     os.environ["TOKENIZERS_PARALLELISM"] = "false"
     torch.set_num_threads(1)
     threading.Thread(target=_exit_with_parent, args=(parent,), daemon=True).start()
-    plugins.load_all(config.plugin, quiet=True)
-    _WORKER.append(_ChunkTokenizer(config, packed, thinking))
+    plugins.load_all(settings.config.plugin, quiet=True)
+    _WORKER.append(_ChunkTokenizer(settings))
 
 
 def _exit_with_parent(parent: int) -> None:

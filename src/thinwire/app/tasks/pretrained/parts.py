@@ -62,7 +62,8 @@ class TextSplit:
         spans: The start and the end of each packed sample, int64 [samples, 2]. If None, the samples
             are found from the tokens.
         pools: Those of a mix, in samples.
-        order: For large data, the samples in a random order, int64.
+        order: For large data, the samples in a random order, int64. If they stand for all data,
+            they recur in it until it is about as long as the order of all would be.
         is_partial: Whether that order goes on with samples that have not been tokenized.
         spool: The files that the tensors of large data are mapped from, until they are stored.
     """
@@ -110,8 +111,16 @@ class TextSplit:
         return len(self.tokens if self.prefixes is None else self.prefixes)
 
     @property
+    def is_sampled(self) -> bool:
+        """Whether these are a few samples that stand for all of large data."""
+        return self.order is not None and len(self.order) > self.count_samples()
+
+    @property
     def description(self) -> str:
         """The size of the split, in words."""
+        if self.order is not None and self.is_sampled:
+            tokens = len(self.tokens.ids) * len(self.order) // self.count_samples()
+            return f"about {tokens:,} tokens in {counted(len(self.order), 'sample')}"
         text = f"{len(self.tokens.ids):,} tokens of {counted(len(self.tokens), 'text')}"
         if self.tokens.loss_mask is not None:
             text += f", of which {np.count_nonzero(self.tokens.loss_mask.numpy()):,} count"
@@ -306,9 +315,7 @@ class SplitBuilder:
         if record.images and (self.packed or data.long_texts == "split"):
             # A later piece would be trained without the image.
             return "drop" if data.long_texts == "drop" else "truncate"
-        # Stored texts are read one for each sample, so there is no room for their pieces.
-        splits = self.packed or (is_document and not self.may_truncate)
-        return data.long_texts or ("split" if splits else None)
+        return data.long_texts or ("split" if self.packed or is_document else None)
 
     def _fit_to_context(self, records: Sequence[Record], tokens: Tokens) -> TextSplit:
         """Return a language-modelling split, treating long texts as ``data.long_texts`` says."""

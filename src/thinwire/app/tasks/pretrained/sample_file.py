@@ -15,22 +15,16 @@ from typing import Any
 
 import numpy as np
 
-from thinwire.app.config.config import Config, ConfigError
-from thinwire.app.data.copied_records import pack_records, unpack_records
+from thinwire.app.config.config import ConfigError
 from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks.batches import Pool
 from thinwire.app.tasks.image_set import ImageSet
-from thinwire.app.tasks.pretrained.chats.checks import choose_asking
-from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
 from thinwire.app.tasks.pretrained.example_prompts import Example
-from thinwire.app.tasks.pretrained.parts import SplitBuilder, TextSplit
-from thinwire.app.tasks.pretrained.screening import select_inspected
+from thinwire.app.tasks.pretrained.parts import TextSplit
 from thinwire.app.tasks.pretrained.texts import Texts
-from thinwire.app.tasks.pretrained.token_lists import tokens_from_lists
-from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils import array_file, confinement
 from thinwire.utils.console.words import find_details, mark_details, one_line
-from thinwire.utils.json_records import parse_record, parse_value
+from thinwire.utils.json_records import parse_value
 
 VERSION = 1
 _SPLITS = ("train", "validation", "test")
@@ -47,34 +41,9 @@ class DamagedSamplesError(ConfigError):
     """Raised for a file of samples that can't be read."""
 
 
-@dataclasses.dataclass(frozen=True)
-class _Stored:
-    """What it takes beside its records to rebuild a ``StoredSplit`` and its ``SplitBuilder``."""
-
-    windows: bool
-    packed: bool
-    may_truncate: bool
-    pad_id: int | None
-
-
 def write_sent_file(texts: Texts, path: Path) -> None:
     """Write the part of ``texts`` that other machines get. Raises OSError."""
-    texts = strip_private(texts)
-    split = texts.train
-    if isinstance(split, TextSplit):
-        write_file(texts, path)
-        return
-    # These records are tokenized during training, by each machine.
-    nothing = TextSplit(tokens_from_lists([]))
-    document, arrays = _to_arrays(dataclasses.replace(texts, train=nothing), with_tokens=True)
-    spool = array_file.Spool(path.parent)
-    builder = split.builder
-    pack_records(split.records, spool)
-    document["stored"] = _Stored(
-        split.windows, builder.packed, builder.may_truncate, builder.pad_id
-    )
-    arrays |= spool.arrays
-    array_file.write_file(path, array_file.serialize(VERSION, document, arrays))
+    write_file(strip_private(texts), path)
 
 
 def write_file(texts: Texts, path: Path) -> None:
@@ -92,25 +61,6 @@ def read_file(path: Path, is_verified: bool = False) -> Texts:
         return _build_texts(*content)
 
 
-def read_sent_file(config: Config, scratch: Path | None) -> Texts:
-    """Map the file that this machine has been sent instead of the data. Raises ConfigError."""
-    path = Path(str(config.data.path))
-    texts = read_file(path)
-    document, arrays = array_file.map_file(path, VERSION)
-    if "stored" not in document:
-        return texts
-    with _blame_file(path):
-        stored = parse_record(_Stored, document["stored"])
-        records = unpack_records(arrays, scratch)
-    tokenizer = Tokenizer.from_config(config)
-    choose_asking(config, select_inspected(config, tokenizer, records), tokenizer)
-    builder = SplitBuilder(config, tokenizer, texts.classes, texts.context, stored.packed)
-    builder.keeps_all = True
-    builder.pad_id = stored.pad_id
-    builder.may_truncate = stored.may_truncate
-    return dataclasses.replace(texts, train=StoredSplit(records, builder, stored.windows))
-
-
 @contextlib.contextmanager
 def _blame_file(path: Path) -> Iterator[None]:
     try:
@@ -125,8 +75,6 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
     texts = strip_private(texts)
     if not with_tokens:
         texts = dataclasses.replace(texts, examples=(), system="")
-        if not isinstance(texts.train, TextSplit):  # Its placeholder tokens give as many samples.
-            texts = dataclasses.replace(texts, train=TextSplit(texts.train.tokens))
     return b"".join(array_file.serialize(VERSION, *_to_arrays(texts, with_tokens)))
 
 

@@ -25,13 +25,13 @@ from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.lock import FolderInUseError, FolderLock
 
 #: These change no token. The date, the dtype and the thinking are filled in after the first read.
-_NOT_IN_KEY = ("dtype", "thinking", "estimate_lengths", "earlier_digests", "is_split", "kept")
+_NOT_IN_KEY = ("dtype", "thinking", "is_sampled", "earlier_digests", "is_split", "kept")
 
 
 def load_samples(config: Config, scratch: Path | None, tokenize: Callable[[], Texts]) -> Texts:
     """Return the samples of a run; ``tokenize`` is called only if no process has stored them."""
     if kept_samples.is_sent(config.data):
-        return _read_sent(config, scratch)
+        return _read_sent(config)
     with _explain_full_disk(config, scratch):
         if scratch is None:
             return tokenize()
@@ -45,8 +45,6 @@ def load_samples(config: Config, scratch: Path | None, tokenize: Callable[[], Te
                 if is_enough(config, texts):
                     return texts
             texts = tokenize()
-            if not isinstance(texts.train, TextSplit):  # Its tokens are made during training.
-                return texts
             nothing = TextSplit(tokens_from_lists([]))
             sample_file.write_file(dataclasses.replace(texts, train=nothing), folder / OWNED)
             sample_file.write_sent_file(texts, folder / SAMPLES)
@@ -69,8 +67,10 @@ def is_enough(config: Config, texts: Texts) -> bool:
 
 def _has_samples(config: Config, texts: Texts) -> bool:
     split = texts.train
-    if not isinstance(split, TextSplit) or not split.is_partial or split.order is None:
+    if not split.is_partial or split.order is None:
         return True
+    if split.is_sampled:
+        return config.data.takes_sample
     needed = count_needed_samples(config)
     return needed is not None and needed <= len(split.order)
 
@@ -80,8 +80,8 @@ def _fit_examples(config: Config, texts: Texts) -> Texts:
     return dataclasses.replace(texts, examples=texts.examples[: config.train.examples])
 
 
-def _read_sent(config: Config, scratch: Path | None) -> Texts:
-    texts = sample_file.read_sent_file(config, scratch)
+def _read_sent(config: Config) -> Texts:
+    texts = sample_file.read_file(Path(str(config.data.path)))
     if texts.images is not None and texts.images.files:  # Nothing received may name a file here.
         raise ConfigError(f"{config.data.path} is not a file of samples for other machines")
     if not _has_samples(config, texts):

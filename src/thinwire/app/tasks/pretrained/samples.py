@@ -111,8 +111,6 @@ class TextSamples(batches.Samples):
             first of them.
     """
 
-    _lengths = torch.zeros(1)  # Subclasses that read their texts from disk don't know them.
-
     def __init__(
         self,
         tokens: Tokens,

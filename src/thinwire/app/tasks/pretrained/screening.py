@@ -174,13 +174,11 @@ def count_other_rows(dataset: Records) -> collections.Counter[str]:
     return counts
 
 
-def count_by_file(
-    records: RecordList | StoredRecords, sizes: np.ndarray | None = None
-) -> collections.Counter[str]:
-    """Return how many records each file has, or the sum of their ``sizes``."""
+def count_by_file(records: RecordList | StoredRecords) -> collections.Counter[str]:
+    """Return how many records each file has."""
     counts = collections.Counter[str]()
     if len(records):
         paths, numbers = records.files()
-        for path, count in zip(paths, np.bincount(numbers, sizes), strict=False):
+        for path, count in zip(paths, np.bincount(numbers), strict=False):
             counts[path] += int(count)
     return counts

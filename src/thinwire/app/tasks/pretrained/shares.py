@@ -33,8 +33,8 @@ def count_targets_by_file(split: TextSplit) -> collections.Counter[str]:
     return counts
 
 
-def describe_shares(by_file: Mapping[str, int], unit: str, is_scored: bool) -> list[str]:
-    """Return a note with each file's share of the ``unit``, if there are several files."""
+def describe_shares(by_file: Mapping[str, int], is_scored: bool) -> list[str]:
+    """Return a note with each file's share of the tokens, if there are several files."""
     counts = collections.Counter(by_file)
     total = counts.total()
     if len(counts) < 2 or not total:
@@ -44,7 +44,7 @@ def describe_shares(by_file: Mapping[str, int], unit: str, is_scored: bool) -> l
         others = f"{len(counts) - _MAX_FILES:,} other files"
         largest.append((others, total - sum(count for _, count in largest)))
     shares = (f"{_format_percent(count / total)} % from {name}" for name, count in largest)
-    return [f"shares of the {'scored' if is_scored else 'trained'} {unit}: {', '.join(shares)}"]
+    return [f"shares of the {'scored' if is_scored else 'trained'} tokens: {', '.join(shares)}"]
 
 
 def _format_percent(share: float) -> str:

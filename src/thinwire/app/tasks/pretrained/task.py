@@ -195,7 +195,6 @@ class CausalTask(Task):
             )
 
     def build_splits(self, config: Config, data: Data) -> Splits:
-        from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
         from thinwire.app.tasks.pretrained.parts import TextSplit
         from thinwire.app.tasks.pretrained.samples import TextSamples, pack_sample_bounds
         from thinwire.app.tasks.pretrained.texts import Texts
@@ -203,9 +202,7 @@ class CausalTask(Task):
         assert isinstance(data, Texts)
         packs = not data.classes and config.data.pack
 
-        def build_samples(split: TextSplit | StoredSplit, limit: int | None) -> Samples:
-            if isinstance(split, StoredSplit):
-                return split.build_samples(data.pad, limit)
+        def build_samples(split: TextSplit, limit: int | None) -> Samples:
             tokens = split.tokens
             spans = None
             if split.spans is not None:

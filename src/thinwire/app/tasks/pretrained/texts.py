@@ -35,7 +35,6 @@ from thinwire.app.tasks.pretrained.chats.checks import (
 )
 from thinwire.app.tasks.pretrained.documents import count_samples, splits_texts
 from thinwire.app.tasks.pretrained.earlier_runs import EarlierRuns
-from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
 from thinwire.app.tasks.pretrained.example_prompts import Example, pick_examples
 from thinwire.app.tasks.pretrained.hf_tokenizer import choose_pad_token
 from thinwire.app.tasks.pretrained.image_chats.catalog import lend_images, show_images
@@ -94,7 +93,7 @@ class Texts(Data):
     """
 
     # The samples.
-    train: TextSplit | StoredSplit
+    train: TextSplit
     validation: TextSplit
     test: TextSplit | None
     images: ImageSet | None = None
@@ -241,14 +240,13 @@ def _build_texts(
     if validation and validation is not train:
         val_split = builder.build_split(validation)
     test = None if dataset.test is None else builder.build_split(dataset.test)
-    training = build_training_split(builder, dataset, train, whole, cache_dir)
+    training = build_training_split(builder, dataset, train, cache_dir)
     train_split = training.split
     if validation is None or validation is train:
-        assert isinstance(train_split, TextSplit)
         val_split = train_split  # All records are only scored, unless the tail is split off.
         if validation is None:
             train_split, val_split = hold_out_tail(val_split, data.held_out, tokenizer.bos_id)
-            shares = describe_shares(count_targets_by_file(train_split), "tokens", data.is_whole)
+            shares = describe_shares(count_targets_by_file(train_split), data.is_whole)
             training = dataclasses.replace(training, notes=shares)
 
     splits = {"train": train_split, "validate": val_split, "test": test}
@@ -319,9 +317,7 @@ def _count_records(config: Config, dataset: Records, num_held_out: int) -> dict[
 
 
 def _check_targets(
-    builder: SplitBuilder,
-    splits: Mapping[str, TextSplit | StoredSplit | None],
-    train: Sequence[Record],
+    builder: SplitBuilder, splits: Mapping[str, TextSplit | None], train: Sequence[Record]
 ) -> None:
     """Refuse a split that has no token to predict; ``splits`` has each under its purpose."""
     for purpose, split in splits.items():
@@ -424,15 +420,12 @@ def template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> li
 
 
 def _check_vocab(
-    builder: SplitBuilder,
-    splits: Iterable[TextSplit | StoredSplit | None],
-    largest: int,
-    vocab_size: int | None,
+    builder: SplitBuilder, splits: Iterable[TextSplit | None], largest: int, vocab_size: int | None
 ) -> None:
     """Refuse tokens beyond a vocabulary of ``vocab_size``; ``largest`` stands for large data."""
     tokenizer = builder.tokenizer
     for split in splits:
-        if isinstance(split, TextSplit) and split.order is None:
+        if split is not None and split.order is None:
             ids = split.tokens.ids.numpy()
             largest = max(largest, int(ids.max(initial=0, where=ids < FIRST_ID)))
     if vocab_size is not None and largest >= vocab_size:
@@ -576,9 +569,7 @@ def resolve_context(config: Config, limit: int, packed: bool) -> int:
     return asked or (min(limit, _PACKED_CONTEXT) if packed else limit)
 
 
-def _hash_splits(
-    splits: Sequence[TextSplit | StoredSplit | bytes | None], builder: SplitBuilder
-) -> str:
+def _hash_splits(splits: Sequence[TextSplit | bytes | None], builder: SplitBuilder) -> str:
     """Return the digest of some splits, of which large data are given by their own digest."""
     digest = hashlib.sha256(json.dumps([builder.context, *builder.classes]).encode())
     images = builder.tokenizer.images
@@ -586,7 +577,6 @@ def _hash_splits(
         digest.update(json.dumps([images.options, *images.numbers]).encode())
     for split in splits:
         if not isinstance(split, TextSplit):
-            assert not isinstance(split, StoredSplit)
             digest.update(split or b"none")
             continue
         tensors = [split.tokens.ids, split.tokens.starts, split.tokens.loss_mask, split.labels]

@@ -449,14 +449,6 @@ class Tokenizer:
             return "thinking is off"
         return "the chat template does not write that"
 
-    def encode_stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
-        """Tokenize consecutive texts, and append the EOS token to those flagged as complete."""
-        ids: list[int] = []
-        pieces = self.encode_plain([text for text, _ in texts])
-        for piece, (_, ends) in zip(pieces, texts, strict=True):
-            ids += self._append_eos(piece) if ends else piece
-        return ids
-
     def _encode_records(
         self, records: Sequence[Record], loss: str, context: int | None = None
     ) -> list[Row]:

@@ -12,19 +12,13 @@ import numpy as np
 from thinwire.app.config.config import CAUSAL, KINDS
 from thinwire.app.data.record import Record
 from thinwire.app.data.records import Records
-from thinwire.app.data.stored import StoredRecords, hash_records
+from thinwire.app.data.stored import StoredRecords
 from thinwire.app.data.unusable import Faults, Tried
 from thinwire.app.tasks.pretrained.earlier_runs import hash_trained
-from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit, make_stored_split
 from thinwire.app.tasks.pretrained.large_split import tokenize_stored
 from thinwire.app.tasks.pretrained.mix import Mix
 from thinwire.app.tasks.pretrained.parts import SplitBuilder, TextSplit, concat_splits
-from thinwire.app.tasks.pretrained.screening import (
-    check_faults,
-    count_by_file,
-    count_other_rows,
-    keep_usable,
-)
+from thinwire.app.tasks.pretrained.screening import check_faults, count_other_rows, keep_usable
 from thinwire.app.tasks.pretrained.shares import count_targets_by_file, describe_shares
 
 
@@ -39,7 +33,7 @@ class Training:
         largest_token: For large data, the highest id.
     """
 
-    split: TextSplit | StoredSplit
+    split: TextSplit
     notes: Sequence[str]
     hashes: np.ndarray | None = None
     faults: Faults = dataclasses.field(default_factory=Faults)
@@ -48,21 +42,16 @@ class Training:
 
 
 def build_training_split(
-    builder: SplitBuilder,
-    dataset: Records,
-    records: Sequence[Record],
-    whole: bool,
-    scratch: Path | None,
+    builder: SplitBuilder, dataset: Records, records: Sequence[Record], scratch: Path | None
 ) -> Training:
     """Tokenize the ``records`` of ``dataset`` that are not held out. Raises DataError.
 
-    ``whole`` is the attribute of ``Texts``, and ``scratch`` the argument of ``tokenize_stored``.
+    ``scratch`` is the argument of ``tokenize_stored``.
     """
     faults = Faults()
     if isinstance(records, StoredRecords):
-        training = _build_large(builder, dataset, records, whole, scratch)
-        if training is not None:
-            return training
+        if records is not dataset.validation:  # Scores need the records whole and in order.
+            return _build_large(builder, dataset, scratch)
         records = keep_usable(builder.config, builder.tokenizer, records, faults)
         check_faults(dataset.unusable, faults, count_other_rows(dataset), Tried.ALL)
     if isinstance(dataset, Mix) and dataset.pools:
@@ -70,35 +59,22 @@ def build_training_split(
     else:
         split = builder.build_split(records)
         targets = count_targets_by_file(split)
-    notes = _describe_shares(builder, targets, "tokens")
-    return Training(split, notes, hash_trained(records), faults)
+    return Training(split, _describe_shares(builder, targets), hash_trained(records), faults)
 
 
-def _build_large(
-    builder: SplitBuilder,
-    dataset: Records,
-    records: StoredRecords,
-    whole: bool,
-    scratch: Path | None,
-) -> Training | None:
-    """Return the split of records on disk; None if they have to be tokenized as small data are."""
-    config = builder.config
-    data = config.data
-    is_causal = KINDS[config.model.kind] == CAUSAL
-    if is_causal and not (data.estimate_lengths or data.is_whole):
-        large = tokenize_stored(builder, dataset, scratch)
-        notes = [*large.notes, *_describe_shares(builder, large.targets, "tokens")]
-        return Training(
-            large.split, notes, large.hashes, large.faults, large.digest, large.largest_token
+def _build_large(builder: SplitBuilder, dataset: Records, scratch: Path | None) -> Training:
+    large = tokenize_stored(builder, dataset, scratch)
+    notes = []
+    if large.split.is_partial and not large.split.is_sampled:
+        notes.append(
+            f"the steps need only a part of the data, so {large.num_taken:,} of "
+            f"{len(dataset.train):,} records are drawn at random and tokenized; the counts are of "
+            "these"
         )
-    if data.long_texts is not None or records is dataset.validation:
-        return None
-    keeping = dataclasses.replace(builder, keeps_all=True)
-    split = make_stored_split(keeping, records, builder.packed and not whole)
-    if split is None:
-        return None
-    notes = [*_describe_shares(builder, count_by_file(records, records.sizes), "text"), split.note]
-    return Training(split, notes, hash_records(records), digest=records.sha256.encode())
+    notes += _describe_shares(builder, large.targets)
+    return Training(
+        large.split, notes, large.hashes, large.faults, large.digest, large.largest_token
+    )
 
 
 def _build_mix(builder: SplitBuilder, mix: Mix) -> tuple[TextSplit, collections.Counter[str]]:
@@ -124,10 +100,8 @@ def _build_mix(builder: SplitBuilder, mix: Mix) -> tuple[TextSplit, collections.
     return dataclasses.replace(concat_splits(sections), pools=pools), targets
 
 
-def _describe_shares(
-    builder: SplitBuilder, by_file: collections.Counter[str], unit: str
-) -> list[str]:
+def _describe_shares(builder: SplitBuilder, by_file: collections.Counter[str]) -> list[str]:
     config = builder.config
     if KINDS[config.model.kind] != CAUSAL:
         return []
-    return describe_shares(by_file, unit, config.data.is_whole)
+    return describe_shares(by_file, config.data.is_whole)

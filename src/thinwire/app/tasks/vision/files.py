@@ -19,6 +19,7 @@ def read_images(
     size: int | None,
     validation: str | None = None,
     label: str | None = None,
+    encoding: str | None = None,
 ) -> RawImages:
     """Read the images of ``path``. Raises a one-line ConfigError if they can't be read.
 
@@ -27,6 +28,7 @@ def read_images(
         size: The size to which image files are resized, since they may have any size.
         validation: The path of other images to validate on.
         label: The column with the classes, if a table has them.
+        encoding: The encoding of that table.
     """
     root = Path(path)
     with wrap_data_errors(root):
@@ -37,9 +39,9 @@ def read_images(
                 f"--data.validation {validation}: the images in {path} can only be validated on a "
                 "held-out fraction, such as 0.05"
             )
-        if listing := pictures.find(path, label):
+        if listing := pictures.find(path, label, encoding):
             if validation is not None:
-                listing = pictures.add_validation(listing, validation, label)
+                listing = pictures.add_validation(listing, validation, label, encoding)
             return folder.decode_images(root, listing, size)
     raise ConfigError(
         f"--data.path: no images in {path}: it has neither IDX files, as "

@@ -159,7 +159,7 @@ def load_images(config: DataConfig) -> Images:
     """Read and split images; raises ConfigError where they can't be read or are too few."""
     assert config.path is not None
     val_path = config.validation_path
-    raw = files.read_images(config.path, config.size, val_path, config.label)
+    raw = files.read_images(config.path, config.size, val_path, config.label, config.encoding)
     if raw.classes < 2:
         raise ConfigError(
             f"--data.path: {config.path} has one class only; there is nothing to learn"

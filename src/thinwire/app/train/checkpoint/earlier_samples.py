@@ -73,7 +73,9 @@ def load_scored_data(config: C, folder: Path, scratch: Path | None) -> tuple[C, 
         except sample_file.DamagedSamplesError as error:
             to_stderr(f"thinwire: note: {error}; the data are read again")
     if data is None:
-        config, data = load_run_data(config, folder if is_own else None, scratch)
+        sampled = replace_data(config, is_sampled=True)  # Only held-out samples are scored.
+        sampled, data = load_run_data(sampled, folder if is_own else None, scratch)
+        config = replace_data(sampled, is_sampled=None)
     else:
         config = _recall_split(config, folder)
         digests = run_data.read_digests(config, folder)

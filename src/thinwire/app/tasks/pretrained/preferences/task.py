@@ -31,7 +31,6 @@ class PreferenceTask(CausalTask):
         from thinwire.app.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
-        assert isinstance(data.train, TextSplit)
 
         def build_samples(split: TextSplit, limit: int | None) -> PreferenceSamples:
             prefixes = split.tokens.starts[:0] if split.prefixes is None else split.prefixes
