@@ -75,8 +75,6 @@ TEXT_PAIRS = (
     ),
 )
 GOLD = {"gold label", "true label", "is duplicate"}  # these go before other names of labels
-AGENTS = {"agent", "support", "operator", "staff", "advisor", "tutor", "teacher", "doctor"}
-CLIENTS = {"client", "caller", "visitor", "student", "patient"}
 GOOD = {"label", "kto tag", "desirable"}  # whether an answer is to be learned
 IMAGES = {"image", "images", "image url", "image path"}
 MEDIA = IMAGES | {"audio", "audios", "video", "videos"}

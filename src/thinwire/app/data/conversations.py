@@ -13,7 +13,7 @@ import json
 import re
 import tokenize
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from thinwire.app.data import message_parts
@@ -32,6 +32,13 @@ _SPELLINGS = {
     TOOL: ("function", "observation", "tool_response", "ipython"),
 }
 _ROLES = {name: role for role, names in _SPELLINGS.items() for name in (role, *names)}
+#: The parties of a consultation. ``_choose_roles`` decides whether a chat means these roles.
+_AGENTS = ("agent", "support", "operator", "staff", "advisor", "tutor", "teacher", "doctor")
+_CLIENTS = ("client", "caller", "visitor", "student", "patient")
+_PARTIES = dict.fromkeys(_AGENTS, ASSISTANT) | dict.fromkeys(_CLIENTS, USER)
+_ANY_ROLES = _ROLES | _PARTIES
+#: These share their role with a party: a bot hands its customer over, and an agent calls tools.
+_SHARING = {"bot", "chatbot", "customer", "function_call", "tool_call"}
 SPEAKERS = ("role", "from", "speaker", "author", "sender")
 SAID = ("content", "value", "text", "message", "utterance", "parts", "msg", "body")
 _ORDER = (SYSTEM, USER, TOOL, ASSISTANT)  # of a turn whose keys are roles
@@ -70,17 +77,18 @@ class EmptyError(ValueError):
         self.reason = reason
 
 
-def read(value: Any) -> list[Message]:
+def read(value: Any, side: str | None = None) -> list[Message]:
     """Return the messages of a conversation in any of its usual forms; JSON of one, too.
 
     ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
+    ``side`` is ``USER`` if the messages are only a prompt, and ``ASSISTANT`` for an answer.
     """
     value = _split_printed_texts(value)
     value = parse_literal(value) if isinstance(value, str) else value
     if isinstance(value, Mapping):
         inner = next((value[name] for name in _INSIDE if name in value), None)
         if inner is not None:
-            chat = add_system(read(inner), value.get(SYSTEM))
+            chat = add_system(read(inner, side), value.get(SYSTEM))
             chat = add_template_arguments(chat, value.get(TEMPLATE_ARGUMENTS))
             return add_tools(chat, value.get("tools"))
         value = _transpose(value)
@@ -100,7 +108,28 @@ def read(value: Any) -> list[Message]:
             messages += _read_entry(one, len(messages) + 1)
     if not messages:
         raise EmptyError("has no messages", "no text")
+    if list_unknown_roles(messages):
+        entries = (entry for entry in value if isinstance(entry, Mapping))
+        roles = _choose_roles(map(_get_speaker, entries), side)
+        messages = [m | {"role": roles.get(_fold_role(m["role"]), m["role"])} for m in messages]
     return _merge_calls(messages)
+
+
+def _choose_roles(speakers: Iterable[str], side: str | None) -> dict[str, str]:
+    """Return the roles that names such as ``agent`` have in a chat with these speakers."""
+    names = [*map(_fold_role, speakers)]
+    roles = [*map(_ANY_ROLES.get, names)]
+    # An agent beside the assistant is somebody else, and so is a patient beside the user.
+    taken = {_ROLES.get(name) for name in names if name not in _SHARING}
+    # A doctor is the one who asks if nobody else does, or if a prompt ends with that message.
+    if (side != ASSISTANT and USER not in roles) or (side == USER and roles[-1] == ASSISTANT):
+        taken.add(ASSISTANT)
+    return _ROLES | {name: role for name, role in _PARTIES.items() if role not in taken}
+
+
+def list_unknown_roles(messages: Sequence[Message]) -> list[str]:
+    """Return the roles of the messages that ``read`` has given none of the usual ones."""
+    return [message["role"] for message in messages if message["role"] not in _SPELLINGS]
 
 
 def decode_messages(value: Any) -> Any:
@@ -188,8 +217,8 @@ def _rewrite(entry: Any) -> list[Any]:
 
 
 def get_role(speaker: Any) -> str | None:
-    """Return the usual role that ``speaker`` spells; None if it spells none."""
-    return _ROLES.get(_fold_role(speaker)) if isinstance(speaker, str) else None
+    """Return the usual role that ``speaker`` may stand for; None if there is none."""
+    return _ANY_ROLES.get(_fold_role(speaker)) if isinstance(speaker, str) else None
 
 
 def make_pair(first: str, second: str) -> list[Message]:
@@ -220,7 +249,7 @@ def parse_messages(value: Any, is_answer: bool) -> Any:
     if isinstance(value, str) and looks_like_messages(value):
         with contextlib.suppress(ValueError):
             parsed = parse_literal(value)
-            has_answer = any(message["role"] == ASSISTANT for message in read(parsed))
+            has_answer = any(message["role"] == ASSISTANT for message in read(parsed, ASSISTANT))
             if are_messages(parsed) and (has_answer or not is_answer):
                 return parsed
     return value
@@ -268,8 +297,14 @@ def is_message(value: Any) -> bool:
     """Return whether it is one message of a conversation, with a usual role."""
     if not isinstance(value, Mapping):
         return False
-    speaker = next((value[key] for key in SPEAKERS if isinstance(value.get(key), str)), "")
-    return _fold_role(speaker) in _ROLES and any(key in value for key in (*SAID, "tool_calls"))
+    # With other keys, the words of a doctor may well be a row of a table, or JSON to be learned.
+    roles = _ANY_ROLES if "role" in value or "value" in value else _ROLES
+    has_role = _fold_role(_get_speaker(value)) in roles
+    return has_role and any(key in value for key in (*SAID, "tool_calls"))
+
+
+def _get_speaker(entry: Mapping[str, Any]) -> str:
+    return next((entry[key] for key in SPEAKERS if isinstance(entry.get(key), str)), "")
 
 
 def make_exchange(prompt: Any, answer: Any, marked: bool = False) -> list[Message]:
@@ -379,7 +414,7 @@ def read_side(value: Any, role: str) -> list[Message]:
         return [{"role": role, "content": value}]
     if isinstance(value, int | float) and not isinstance(value, bool):
         return [{"role": role, "content": str(value)}]
-    return read(value)
+    return read(value, role)
 
 
 def parse_literal(text: str) -> Any:
@@ -462,7 +497,10 @@ def _read_entry(entry: Any, number: int) -> list[Message]:
 
 def _read_role_keys(entry: Mapping[str, Any], number: int) -> list[Message]:
     """Return the messages of an entry whose keys are roles, such as ``user`` and ``assistant``."""
-    roles = {key: _ROLES.get(_fold_role(key)) for key, said in entry.items() if said is not None}
+    known = _ROLES
+    if not all(key in _ROLES for key in entry):
+        known = _choose_roles(entry, ASSISTANT)  # The user may speak in another entry.
+    roles = {key: known.get(_fold_role(key)) for key, said in entry.items() if said is not None}
     if not roles or None in roles.values():
         fault = f"has no role in message {number}, only {', '.join(map(str, entry))}"
         raise CellError(fault, "a message without a role")
@@ -471,7 +509,7 @@ def _read_role_keys(entry: Mapping[str, Any], number: int) -> list[Message]:
 
 
 def _fold_role(role: str) -> str:
-    return unicodedata.normalize("NFKC", role).strip(" :.#*").casefold()
+    return unicodedata.normalize("NFKC", role).strip(" :.#*_[]<>()").casefold()
 
 
 def _read_content(content: Any) -> str:

@@ -55,7 +55,7 @@ def _gather_table(table: Table) -> Table:
     if role is None or said is None:
         return table
     head = [row for _, row in take_intact(table.path, table.rows(), _LOOKED_AT)]
-    roles = [conversations.get_role(_get_role(row.get(role))) for row in head]
+    roles = [conversations.get_role(row.get(role)) for row in head]
     key = next((name for name in table.columns if column_names.is_chat_id(fold_name(name))), None)
     are_usual = conversations.ASSISTANT in roles and 2 * roles.count(None) <= len(roles)
     if not are_usual and (key is None or fold_name(role) != "role"):
@@ -74,13 +74,6 @@ def _gather_table(table: Table) -> Table:
     return _gather_messages(table, key, role, said, good if is_flag else None)
 
 
-def _get_role(speaker: Any) -> Any:
-    """Return the role of somebody in a log of consultations; others stay as they are."""
-    if fold_name(str(speaker)) in column_names.AGENTS:
-        return conversations.ASSISTANT
-    return conversations.USER if fold_name(str(speaker)) in column_names.CLIENTS else speaker
-
-
 def _look_up(table: Table, names: Collection[str]) -> str | None:
     of_plain = {fold_name(name): name for name in table.columns}
     return next((of_plain[name] for name in names if name in of_plain), None)
@@ -96,10 +89,7 @@ def _gather_messages(table: Table, key: str, role: str, said: str, good: str | N
         if None not in places:
             rows = [rows[at] for at in sorted(range(len(rows)), key=lambda at: places[at] or 0)]
         messages = [
-            {
-                "role": _get_role(row.get(role)),
-                "content": None if row.get(said) == "" else row.get(said),
-            }
+            {"role": row.get(role), "content": None if row.get(said) == "" else row.get(said)}
             | ({"train": row[good]} if good and row.get(good) not in (None, "") else {})
             | {name: row[name] for name in fields if row.get(name) not in (None, "")}
             for _, row in rows

@@ -35,6 +35,7 @@ from thinwire.app.data.unusable import MAX_PLACES, Faults
 from thinwire.utils.errors import DataError
 
 _VALUES, _MOST_ROWS = 64, 2000  # of a column, and of a sample
+_MOST_REASONS = 12  # A reason may name a role, and each chat may have other ones.
 #: The keys of a message that no chat template writes, or that each has to write.
 _UNCOUNTED_KEYS = ("role", "content", COMPLETION, conversations.TEMPLATE_ARGUMENTS)
 _TYPED = ("json", "jsonl", "parquet", "arrow")  # Other formats have lists as texts.
@@ -149,6 +150,8 @@ class Account:
 
     def leave_out(self, reason: str, places: Sequence[str], count: int = 1) -> None:
         """Count rows that lack something. ``places`` are those of the first of them."""
+        if reason not in self.lacking and len(self.lacking) >= _MOST_REASONS:
+            reason = "other faults"
         self.lacking[reason] += count
         first_places = self.lacking_places.setdefault(reason, [])
         first_places += places[: MAX_PLACES - len(first_places)]
@@ -401,6 +404,8 @@ class RowReader:
                 content = self._frame_chat(content, found, name, row.get(name), unused)
             if is_exchange and masks_prompt:
                 content = conversations.mask_prompt(content)
+            elif masks_prompt and not isinstance(content, str):
+                self._check_roles(content)
             _check_characters(content)
         except conversations.EmptyError:
             raise
@@ -408,6 +413,15 @@ class RowReader:
             raise self._make_error(place, name, error) from None
         self._check_nesting(place, content)
         return content, is_exchange
+
+    def _check_roles(self, chat: list[Message]) -> None:
+        """Raise EmptyError if a chat's answers can only be those of an unknown role."""
+        unknown = conversations.list_unknown_roles(chat)
+        if not unknown or any(message["role"] == ASSISTANT for message in chat):
+            return
+        if not (self.wanted.unanswered and chat[-1]["role"] == USER):
+            names = " and ".join(f"'{role}'" for role in [*dict.fromkeys(unknown)][:MAX_PLACES])
+            raise conversations.EmptyError("", f"no role 'assistant', but {names}")
 
     def _check_nesting(self, place: str, content: Any) -> None:
         """Raise UnusableRowError if a chat's calls, tools or other fields are nested too deep."""
@@ -481,7 +495,7 @@ class RowReader:
                 unused[name] = _SEVERAL
             return self._read_answer(name, answer[0], unused, is_rejected)
         if conversations.are_messages(answer):
-            messages = conversations.read(answer)
+            messages = conversations.read(answer, ASSISTANT)
             if any(message["role"] == ASSISTANT for message in messages):
                 return answer
             return _to_text(answer)

@@ -1,0 +1,118 @@
+"""Agents, completions without prompts, and histories without questions are read as meant."""
+
+from __future__ import annotations
+
+import csv
+import json
+
+import pytest
+
+from thinwire.app.data import conversations, records
+from thinwire.app.data.columns import Wanted
+from thinwire.utils.errors import DataError
+
+FORMATS = ["jsonl", "csv", "parquet", "xlsx"]
+
+
+def write(folder, rows, kind="jsonl"):
+    path = folder / f"rows.{kind}"
+    names = [*{name: None for row in rows for name in row}]
+    cells = [[row.get(name) for name in names] for row in rows]
+    cells = [[json.dumps(x) if isinstance(x, list) else x for x in row] for row in cells]
+    if kind == "jsonl":
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    elif kind == "csv":
+        with path.open("w", newline="") as file:
+            csv.writer(file).writerows([names, *cells])
+    elif kind == "xlsx":
+        book = pytest.importorskip("openpyxl").Workbook()
+        for row in (names, *cells):
+            book.active.append(row)
+        book.save(path)
+    else:
+        table = pytest.importorskip("pyarrow").Table.from_pylist(rows)
+        pytest.importorskip("pyarrow.parquet").write_table(table, path)
+    return str(path)
+
+
+def load(folder, rows, kind="jsonl", is_stored=False, **wanted):
+    wanted = Wanted(**{"labelled": False, "answers": True} | wanted)
+    stored = folder / "stored" if is_stored else None
+    return records.load(write(folder, rows, kind), wanted, folder=stored)
+
+
+def chat(*roles):
+    return [{"role": role, "content": f"Text {at}."} for at, role in enumerate(roles)]
+
+
+def list_roles(messages):
+    return " ".join(message["role"] for message in messages)
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("customer agent", "user assistant"),
+        ("system AGENT Client: [Support]", "system assistant user assistant"),
+        ("patient doctor", "user assistant"),
+        ("user bot user agent", "user assistant user assistant"),
+        ("user agent assistant", "user agent assistant"),
+        ("human operator gpt", "user operator assistant"),
+        ("doctor bot", "doctor assistant"),
+        ("user patient assistant", "user patient assistant"),
+    ],
+)
+def test_an_agent_is_the_assistant_unless_somebody_else_is(written, meant, tmp_path):
+    messages = chat(*written.split())
+    shared = [{"from": m["role"], "value": m["content"]} for m in messages]
+    assert list_roles(conversations.read(messages)) == meant
+    assert list_roles(conversations.read(shared)) == meant
+    log = [{"conversation_id": 1, **message} for message in messages]
+    assert list_roles(load(tmp_path, log).train[0].content) == meant
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"messages": chat("client", "agent")},
+        {"prompt": chat("client"), "completion": chat("agent")},
+        {"prompt": "Why?", "completion": chat("agent")},
+        {"conversation": [{"client": "Why?", "agent": "So."}]},
+    ],
+)
+def test_agents_answer_in_each_form(row, kind, tmp_path):
+    assert list_roles(load(tmp_path, [row], kind).train[0].content) == "user assistant"
+
+
+def test_agents_answer_in_preference_pairs(tmp_path):
+    worse = [{"role": "agent", "content": "No."}]
+    rows = [
+        {"prompt": chat("client"), "chosen": chat("agent"), "rejected": worse},
+        {"chosen": chat("client", "agent"), "rejected": chat("client") + worse},
+    ]
+    for row in rows:
+        (pair,) = load(tmp_path, [row], preferences=True, completions=True).train
+        assert list_roles(pair.content) == list_roles(pair.rejected) == "user assistant"
+
+
+def test_a_doctor_who_asks_is_not_the_assistant(tmp_path):
+    for row in (
+        {"prompt": chat("doctor"), "completion": "So."},
+        {"messages": chat("doctor"), "response": "So."},
+    ):
+        assert list_roles(load(tmp_path, [row]).train[0].content) == "doctor assistant"
+
+
+def test_a_transcript_in_an_answer_stays_json(tmp_path):
+    row = {"prompt": "Who speaks?", "completion": [{"speaker": "doctor", "text": "Hi"}]}
+    answer = load(tmp_path, [row]).train[0].content[1]
+    assert answer["content"] == '[{"speaker": "doctor", "text": "Hi"}]'
+
+
+def test_the_line_that_leaves_a_chat_out_names_its_unknown_role(tmp_path):
+    rows = [{"messages": chat("user", role)} for role in ("assistant", "wizard")]
+    assert [x.why for x in load(tmp_path, rows).left_out] == ["no role 'assistant', but 'wizard'"]
+    assert len(load(tmp_path, rows, answers=False).train) == 2  # All their tokens are learned.
+    with pytest.raises(DataError, match="'wizard'"):
+        load(tmp_path, rows[1:])
