@@ -116,3 +116,34 @@ def test_the_line_that_leaves_a_chat_out_names_its_unknown_role(tmp_path):
     assert len(load(tmp_path, rows, answers=False).train) == 2  # All their tokens are learned.
     with pytest.raises(DataError, match="'wizard'"):
         load(tmp_path, rows[1:])
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.parametrize("prompt", ["", " ", None])
+def test_a_completion_without_a_prompt_is_a_plain_text(prompt, kind, tmp_path):
+    rows = [{"prompt": prompt, "completion": text} for text in (" A mill.", " A river.")]
+    assert [x.content for x in load(tmp_path, rows, kind).train] == [" A mill.", " A river."]
+    rows[1]["prompt"] = "Why?"
+    text, exchange = load(tmp_path, rows, kind, text="prompt,completion").train
+    assert (text.content, list_roles(exchange.content)) == (" A mill.", "user assistant")
+
+
+@pytest.mark.parametrize(
+    "first", [{"prompt": "Why?", "completion": "So."}, {"messages": chat("user", "assistant")}]
+)
+def test_a_completion_without_a_prompt_may_stand_among_other_rows(first, tmp_path):
+    rows = [first, {"prompt": "", "completion": "A mill."}]
+    assert load(tmp_path, rows, is_stored=True).train[1].content == "A mill."
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"question": "Why?", "answer": "So."},
+        {"prompt": "Why?", "response": "So."},
+        {"prompt": "Why?", "completion": "So.", "history": [["Hi", "Hello"]]},
+    ],
+)
+def test_an_answer_to_a_blank_question_is_left_out(row, tmp_path):
+    found = load(tmp_path, [row, row | {next(iter(row)): ""}])
+    assert (len(found.train), found.skipped) == (1, {"no text": 1})

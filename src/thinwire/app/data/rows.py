@@ -266,8 +266,23 @@ class RowReader:
                 images = tuple(name for name in found.images if name not in words)
                 shape = dataclasses.replace(shape, images=images or shape.images)
             self._shapes[names] = shape
-        other = self._shapes.get(names) or found
+        other = self._shapes.get(names) or self._find_open_ended(row) or found
         return found if other.kind == "text" and is_filled(row.get(found.text[0])) else other
+
+    def _find_open_ended(self, row: Mapping[str, Any]) -> Columns | None:
+        """Return the column of a completion that has no prompt. As in TRL, it is a plain text."""
+        found = self.columns
+        names = {fold_name(name): name for name in (*found.text, *row)}
+        name = names.get("completion", "")
+        text = row.get(name)
+        if "prompt" not in names or not isinstance(text, str) or not self.wanted.takes_documents:
+            return None
+        inputs = names["prompt"], *found.text, *found.images, found.history or ""
+        if any(is_filled(row.get(n)) for n in inputs) or conversations.looks_like_messages(text):
+            return None
+        if self.wanted.text and name != found.answer:
+            return None
+        return Columns("text", (name,), part=found.part, good=found.good)
 
     def _record(
         self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
