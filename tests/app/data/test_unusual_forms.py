@@ -147,3 +147,68 @@ def test_a_completion_without_a_prompt_may_stand_among_other_rows(first, tmp_pat
 def test_an_answer_to_a_blank_question_is_left_out(row, tmp_path):
     found = load(tmp_path, [row, row | {next(iter(row)): ""}])
     assert (len(found.train), found.skipped) == (1, {"no text": 1})
+
+
+def show(record):
+    return " | ".join(f"{message['role'][0]}: {message['content']}" for message in record.content)
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.parametrize("name", ["history", "Context", "chat_history", "dialog"])
+@pytest.mark.parametrize(
+    ("history", "meant"),
+    [
+        (["Why?"], "u: Why?"),
+        (["Hello", "Why?"], "a: Hello | u: Why?"),
+        (["Hi", "Hello", "Why?"], "u: Hi | a: Hello | u: Why?"),
+        ([["Hi", "Hello"], ["Why?", None]], "u: Hi | a: Hello | u: Why?"),
+        ([["Hi", "Hello"], ["Why?", "So it is."]], "u: Hi | a: Hello | u: Why?"),
+        (chat("agent", "client"), "a: Text 0. | u: Text 1."),
+    ],
+)
+def test_a_response_follows_its_history(history, meant, name, kind, tmp_path):
+    (record,) = load(tmp_path, [{name: history, "response": "So it is."}], kind).train
+    assert show(record) == f"{meant} | a: So it is."
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [{"answers": False}, {"completions": True}, {"unanswered": True}, {"text": "history,reply"}],
+)
+def test_all_commands_read_a_history_alike(wanted, tmp_path):
+    rows = [{"history": ["Hello", "Why?"], "reply": "So."}, {"history": [], "reply": "Bare."}]
+    found = load(tmp_path, rows, is_stored=True, **wanted)
+    assert [*map(show, found.train)] == ["a: Hello | u: Why? | a: So."]
+    assert found.skipped == {"no text": 1}
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        "['Hi', \"It's me\", 'Why?']",
+        "['Hi' \"It's me\"\n 'Why?']",
+        "[array(['Hi', \"It's me\"], dtype=object)\n array(['Why?', ''], dtype=object)]",
+    ],
+)
+def test_a_history_may_be_printed_by_python_or_numpy(cell, tmp_path):
+    (record,) = load(tmp_path, [{"history": cell, "output": "So."}], "csv").train
+    assert show(record) == "u: Hi | a: It's me | u: Why? | a: So."
+
+
+def test_a_context_that_is_one_text_is_the_question(tmp_path):
+    (record,) = load(tmp_path, [{"Context": "[1] Why?", "Response": "So."}]).train
+    assert show(record) == "u: [1] Why? | a: So."
+
+
+@pytest.mark.parametrize(
+    ("columns", "cause"),
+    [
+        ({"history": [["Hi", "Hello"]], "ask": "Why is that so?"}, "'ask' may be the question"),
+        ({"history": ["Hi"], "utterances": ["Ho"]}, "'history,response' or 'utterances,response'"),
+        ({"history": '["Hi", "Hel'}, "'history' is a text, neither JSON"),
+        ({"before": ["Good day to you.", "Why is that?"]}, "nested in 'before'"),
+    ],
+)
+def test_an_unclear_history_is_refused(columns, cause, tmp_path):
+    with pytest.raises(DataError, match=cause):
+        load(tmp_path, [columns | {"response": "So it is."}])

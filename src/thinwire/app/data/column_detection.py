@@ -164,7 +164,7 @@ class _Finder:
             raise self._explain_no_pairs()
         chosen, rejected = answers
         if prompts is None:
-            prompts = self._find_pair_prompts()
+            prompts = self._find_pair_prompts() or self._find_histories()[:1]
         found = self._use_column(chosen, None)
         if prompts:
             found = self._add_system(Columns("exchange", tuple(prompts), chosen))
@@ -491,6 +491,7 @@ class _Finder:
             [*self._select(names), None]
             for names in (column_names.SYSTEMS, column_names.HISTORIES, column_names.TOOLS)
         )
+        history = None if history in found.text else history
         found = dataclasses.replace(found, system=system, history=history, tools=tools)
         if not (self.wanted.plain or self.wanted.pairs):  # These have no chat template.
             arguments = next(iter(self._select(column_names.TEMPLATE_ARGUMENTS)), None)
@@ -507,6 +508,8 @@ class _Finder:
         answers = [n for n in self._select(column_names.ANSWERS) if n not in (label, first)]
         if not has_answers:
             answers = [NO_ANSWERS]
+        if answers and not (first or any(map(self._collect, prompts)) or self._find_pair()):
+            prompts = self._find_histories(answers[0]) or prompts
         if len(prompts) > 1:
             prompts = [
                 name for name in prompts if fold_name(name) not in column_names.FURTHER
@@ -532,6 +535,26 @@ class _Finder:
             if name not in (*prompts, label) and self._is_further(name, prompts[0])
         ]
         return self._add_system(Columns("exchange", (*prompts, *further), answers[0]))
+
+    def _find_histories(self, answer: str | None = None) -> list[str]:
+        """Return the columns that may take the place of a question."""
+        chats = filter(self._is_chat, self._select(column_names.CHATS | {"chosen"}))
+        if self.wanted.labelled or any(chats):
+            return []
+        names = [name for name in self.names if column_names.is_history(name)]
+        lists = [name for name in names if any(map(conversations.is_listed, self._collect(name)))]
+        if not lists:  # A plain context beside a text only says something about that text.
+            return [] if any(map(is_usual, self.names)) else [*filter(self._has_texts, names)]
+        # If all histories end with an answer, the questions may be in a column of an unusual name.
+        known = {*lists, answer, *self._select(column_names.SYSTEMS | column_names.REJECTED)}
+        others = [n for n in self.names if n not in known and self._has_texts(n)]
+        others = [name for name in others if self._has_sentences(name)]
+        if answer and others and all(map(conversations.is_answered, self._collect(lists[0]))):
+            raise DataError(
+                f"{self.where}: '{lists[0]}' ends with an answer, so '{others[0]}' may be the "
+                f"question; choose with --data.text {others[0]},{answer} or {lists[0]},{answer}"
+            )
+        return lists
 
     def _is_further(self, name: str, prompt: str) -> bool:
         """Return whether a column is written into the question."""
@@ -577,7 +600,9 @@ class _Finder:
         found = [name for name in others if self._has_sentences(name)]
         chats = [name for name in self.names if self._holds_conversations(name)]
         if not chats:
-            self._check_nested(found or others, bool(found))
+            # Beside nothing but answers, a list of texts may be the turns that lead to them.
+            are_answers = {*found} <= {*self._select(column_names.ANSWERS)}
+            self._check_nested(found or others, not are_answers)
         for some in (chats, found, others):
             if len(some) == 1:
                 return some[0]

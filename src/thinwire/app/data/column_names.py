@@ -117,6 +117,11 @@ def is_usual(name: str) -> bool:
     return strip_number(name) in TEXTS
 
 
+def is_history(name: str) -> bool:
+    """Return whether a column may hold all that an answer follows, if no question is beside it."""
+    return fold_name(name).rpartition(" ")[2] in ("history", "context", "utterances")
+
+
 def is_chat_id(name: str) -> bool:
     """Return whether a column says to which conversation a message belongs."""
     chats = "conversation|conv|chat|dialog|dialogue|session|thread|ticket|case"

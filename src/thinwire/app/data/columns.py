@@ -92,6 +92,13 @@ class Columns:
         """The columns that add to a conversation, in the order in which they are applied."""
         return tuple(filter(None, (self.history, self.system, self.tools, self.template_arguments)))
 
+    @functools.cached_property
+    def follows_history(self) -> bool:
+        """Whether a list in ``text`` has the turns before ``answer``, not a question's lines."""
+        name = self.text[0]
+        is_named = column_names.is_history(name) or fold_name(name) in column_names.CHATS
+        return bool(self.answer) and len(self.text) == 1 and (is_named or self.kind == "messages")
+
     def explain_unused(self, name: str) -> str:
         """Return the reason why a column is left out."""
         if self.rejected is not None:
@@ -115,10 +122,11 @@ class Columns:
         """One line that lists the role of each column."""
         text = " and ".join(f"'{name}'" for name in self.text)
         answers = "no answers" if self.answer == NO_ANSWERS else f"answers in '{self.answer}'"
+        questions = "histories" if self.follows_history else "questions"
         found = {
             "text": f"text in {text}",
             "messages": f"conversations in {text}",
-            "exchange": f"questions in {text}, {answers}",
+            "exchange": f"{questions} in {text}, {answers}",
             "tags": f"words in {text}",
             "pair": f"pairs of texts in {text}",
         }[self.kind]

@@ -65,7 +65,9 @@ TAG = re.compile(
 )
 _PRINTED_OBJECT = r"'\{[^'\\]*(?:\\.[^'\\]*)*'"  # a JSON object, as Python quotes its text
 _PRINTED_OBJECTS = re.compile(rf"\[(?:{_PRINTED_OBJECT},?\s*)+\]")
+_QUOTED = re.compile(r"""'[^'\\]*(?:\\.[^'\\]*)*'|"[^"\\]*(?:\\.[^"\\]*)*\"""")
 _ARRAY = re.compile(r"array\((\[.*?\]),?\s*(dtype=\w+)?\)", re.DOTALL)  # as numpy prints one
+_LIST = re.compile(r"""\s*\[\s*(["'\[\]{(]|array\()""")  # as opposed to [INST] or [1]
 _OF_A_PAIR = ""  # the role of the two texts of a pair, which no message can have
 
 
@@ -127,6 +129,48 @@ def _choose_roles(speakers: Iterable[str], side: str | None) -> dict[str, str]:
     return _ROLES | {name: role for name, role in _PARTIES.items() if role not in taken}
 
 
+def read_history(value: Any, answer: Any) -> list[Message]:
+    """Return the messages of a history that ``answer`` follows, or with which it ends already."""
+    if isinstance(value, str):
+        value = _parse_list(value)
+    if value and isinstance(value[-1], list | tuple) and 0 < len(value[-1]) <= 2:
+        question, *rest = value[-1]
+        if not any(rest):  # The last pair waits for its answer.
+            value = [*value[:-1], {"role": USER, "content": question}]
+    if not value:
+        raise EmptyError("has no messages", "no text")
+    messages = read(value)
+    if messages[-1]["role"] != ASSISTANT or messages[-1]["content"] == answer:
+        return messages
+    if all(isinstance(entry, str) for entry in decode_messages(value)):
+        # The last text is the user's, so the assistant has begun.
+        return [m | {"role": USER if at % 2 else ASSISTANT} for at, m in enumerate(messages)]
+    is_blank = not (messages[-1]["content"] or "tool_calls" in messages[-1])
+    return messages[:-1] if is_blank else messages
+
+
+def is_listed(value: Any) -> bool:
+    """Return whether a cell is a list, or is meant as the text of one."""
+    return isinstance(value, list) or (isinstance(value, str) and bool(_LIST.match(value)))
+
+
+def is_answered(value: Any) -> bool:
+    """Return whether a history that begins with the user has no open question."""
+    with contextlib.suppress(ValueError):
+        last = read(value)[-1]
+        return last["role"] == ASSISTANT and bool(last["content"])
+    return value in ([], "[]")
+
+
+def _parse_list(text: str) -> Any:
+    """Parse a list as JSON, Python or numpy writes it."""
+    value = parse_literal(_ARRAY.sub(r"\1,", text) if text.startswith("[array(") else text)
+    if len(value) == 1 and isinstance(value[0], str):
+        # numpy prints no commas, so Python has joined the texts.
+        value = [*map(parse_literal, _QUOTED.findall(text))]
+    return value
+
+
 def list_unknown_roles(messages: Sequence[Message]) -> list[str]:
     """Return the roles of the messages that ``read`` has given none of the usual ones."""
     return [message["role"] for message in messages if message["role"] not in _SPELLINGS]
@@ -138,8 +182,8 @@ def decode_messages(value: Any) -> Any:
     A damaged message stays a text among the objects, so that ``read`` refuses it.
     """
     texts = _split_printed_texts(value)
-    is_listed = isinstance(texts, list) and any(isinstance(entry, str) for entry in texts)
-    if not is_listed:
+    has_texts = isinstance(texts, list) and any(isinstance(entry, str) for entry in texts)
+    if not has_texts:
         return value
     entries = [_decode_object(entry) for entry in texts]
     return entries if any(map(is_message, entries)) else value

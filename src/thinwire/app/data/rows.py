@@ -267,6 +267,9 @@ class RowReader:
                 shape = dataclasses.replace(shape, images=images or shape.images)
             self._shapes[names] = shape
         other = self._shapes.get(names) or self._find_open_ended(row) or found
+        if other.text[0] in (found.history, *found.text[1:]) and other.follows_history:
+            # A blank question is lacking, unlike one that the row has no column for.
+            return found if found.text[0] in row else other
         return found if other.kind == "text" and is_filled(row.get(found.text[0])) else other
 
     def _find_open_ended(self, row: Mapping[str, Any]) -> Columns | None:
@@ -458,7 +461,9 @@ class RowReader:
         decoded = dict(row)
         for name in filter(None, (found.text[0], found.answer)):
             value = row.get(name)
-            if found.answer:
+            if name != found.answer and found.follows_history and conversations.is_listed(value):
+                value = self._read_history(place, row, found)
+            elif found.answer:
                 if self.table.format not in _TYPED:
                     value = conversations.parse_cell(value)
                 value = conversations.decode_messages(value)
@@ -475,6 +480,22 @@ class RowReader:
             decoded[found.text[0]] = image_chats.wrap_parts(question, USER)
             decoded[found.answer] = image_chats.wrap_parts(decoded[found.answer], ASSISTANT)
         return decoded
+
+    def _read_history(self, place: str, row: Mapping[str, Any], found: Columns) -> Any:
+        """Return the messages before a row's answer; a chat that may be whole stays as it is."""
+        history = row[found.text[0]]
+        answer = row.get(str(found.answer))
+        is_chat = found.kind == "messages"
+        if is_chat and (conversations.are_messages(history) or not is_filled(answer)):
+            return history
+        try:
+            messages = conversations.read_history(history, answer)
+        except conversations.EmptyError:
+            raise
+        except ValueError as error:
+            raise self._make_error(place, found.text[0], error) from None
+        is_repeated = messages[-1:] == [{"role": ASSISTANT, "content": answer}]
+        return messages[:-1] if is_repeated and not is_chat else messages
 
     def _frame_chat(
         self, chat: list[Message], found: Columns, name: str, value: Any, unused: dict[str, str]
