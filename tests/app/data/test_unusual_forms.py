@@ -116,6 +116,9 @@ def test_the_line_that_leaves_a_chat_out_names_its_unknown_role(tmp_path):
     assert len(load(tmp_path, rows, answers=False).train) == 2  # All their tokens are learned.
     with pytest.raises(DataError, match="'wizard'"):
         load(tmp_path, rows[1:])
+    pair = {"chosen": chat("user", "assistant"), "rejected": chat("user", "wizard")}
+    with pytest.raises(DataError, match="'wizard'"):
+        load(tmp_path, [pair], preferences=True, completions=True)
 
 
 @pytest.mark.parametrize("kind", FORMATS)
@@ -204,6 +207,7 @@ def test_a_context_that_is_one_text_is_the_question(tmp_path):
     ("columns", "cause"),
     [
         ({"history": [["Hi", "Hello"]], "ask": "Why is that so?"}, "'ask' may be the question"),
+        ({"context": "It rains a lot.", "ask": "Why is that so?"}, "could be the text"),
         ({"history": ["Hi"], "utterances": ["Ho"]}, "'history,response' or 'utterances,response'"),
         ({"history": '["Hi", "Hel'}, "'history' is a text, neither JSON"),
         ({"before": ["Good day to you.", "Why is that?"]}, "nested in 'before'"),

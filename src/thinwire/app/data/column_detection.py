@@ -543,12 +543,13 @@ class _Finder:
             return []
         names = [name for name in self.names if column_names.is_history(name)]
         lists = [name for name in names if any(map(conversations.is_listed, self._collect(name)))]
-        if not lists:  # A plain context beside a text only says something about that text.
-            return [] if any(map(is_usual, self.names)) else [*filter(self._has_texts, names)]
-        # If all histories end with an answer, the questions may be in a column of an unusual name.
-        known = {*lists, answer, *self._select(column_names.SYSTEMS | column_names.REJECTED)}
+        known = {*names, answer, *self._select(column_names.SYSTEMS | column_names.REJECTED)}
         others = [n for n in self.names if n not in known and self._has_texts(n)]
         others = [name for name in others if self._has_sentences(name)]
+        if not lists:  # A plain context beside another text may only say something about that.
+            is_alone = not (others or any(map(is_usual, self.names)))
+            return [*filter(self._has_texts, names)] if is_alone else []
+        # If all histories end with an answer, the questions may be in a column of an unusual name.
         if answer and others and all(map(conversations.is_answered, self._collect(lists[0]))):
             raise DataError(
                 f"{self.where}: '{lists[0]}' ends with an answer, so '{others[0]}' may be the "
@@ -667,11 +668,13 @@ class _Finder:
         values = self._collect(name)
         texts = [value for value in values if isinstance(value, str)]
         others = [value for value in values if not isinstance(value, str)]
+        is_named = fold_name(name) in column_names.CHATS
         return (
             bool(values)
             and all(isinstance(value, list | dict) for value in others)
             and (
-                all(map(conversations.is_conversation, texts))
+                (is_named and all(map(conversations.is_listed, texts)))
+                or all(map(conversations.is_conversation, texts))
                 or all(map(conversations.looks_like_chat, texts))
             )
         )

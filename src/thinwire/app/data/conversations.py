@@ -140,13 +140,15 @@ def read_history(value: Any, answer: Any) -> list[Message]:
     if not value:
         raise EmptyError("has no messages", "no text")
     messages = read(value)
-    if messages[-1]["role"] != ASSISTANT or messages[-1]["content"] == answer:
+    last = messages[-1]
+    if last["role"] != ASSISTANT or "tool_calls" in last:
         return messages
-    if all(isinstance(entry, str) for entry in decode_messages(value)):
+    if not last["content"]:
+        return messages[:-1]
+    if last["content"] != answer and all(isinstance(x, str) for x in decode_messages(value)):
         # The last text is the user's, so the assistant has begun.
         return [m | {"role": USER if at % 2 else ASSISTANT} for at, m in enumerate(messages)]
-    is_blank = not (messages[-1]["content"] or "tool_calls" in messages[-1])
-    return messages[:-1] if is_blank else messages
+    return messages
 
 
 def is_listed(value: Any) -> bool:

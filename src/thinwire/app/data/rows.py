@@ -177,6 +177,7 @@ class RowReader:
         found, unused = self._find_columns(row), dict[str, str]()
         try:
             record = self._record(place, row, found, unused)
+            self._check_roles(record)
         except conversations.EmptyError as error:
             self.account.leave_out(error.reason, [place])
             return None
@@ -267,7 +268,7 @@ class RowReader:
                 shape = dataclasses.replace(shape, images=images or shape.images)
             self._shapes[names] = shape
         other = self._shapes.get(names) or self._find_open_ended(row) or found
-        if other.text[0] in (found.history, *found.text[1:]) and other.follows_history:
+        if found.kind == other.kind == "exchange" and other.follows_history:
             # A blank question is lacking, unlike one that the row has no column for.
             return found if found.text[0] in row else other
         return found if other.kind == "text" and is_filled(row.get(found.text[0])) else other
@@ -422,8 +423,6 @@ class RowReader:
                 content = self._frame_chat(content, found, name, row.get(name), unused)
             if is_exchange and masks_prompt:
                 content = conversations.mask_prompt(content)
-            elif masks_prompt and not isinstance(content, str):
-                self._check_roles(content)
             _check_characters(content)
         except conversations.EmptyError:
             raise
@@ -432,14 +431,21 @@ class RowReader:
         self._check_nesting(place, content)
         return content, is_exchange
 
-    def _check_roles(self, chat: list[Message]) -> None:
-        """Raise EmptyError if a chat's answers can only be those of an unknown role."""
-        unknown = conversations.list_unknown_roles(chat)
-        if not unknown or any(message["role"] == ASSISTANT for message in chat):
+    def _check_roles(self, record: Record) -> None:
+        """Raise EmptyError if only answers are learned, and an unknown role gives all of them."""
+        wanted = self.wanted
+        needs_answers = wanted.preferences or (wanted.answers and not wanted.pairs)
+        if not needs_answers or isinstance(record.content, str):
             return
-        if not (self.wanted.unanswered and chat[-1]["role"] == USER):
-            names = " and ".join(f"'{role}'" for role in [*dict.fromkeys(unknown)][:MAX_PLACES])
-            raise conversations.EmptyError("", f"no role 'assistant', but {names}")
+        for side in record.sides:
+            chat = side.content[side.prompt_length :]
+            last = chat[-1]["role"] if chat else ASSISTANT
+            if last == ASSISTANT or (last == USER and wanted.unanswered):
+                continue
+            unknown = [*dict.fromkeys(conversations.list_unknown_roles(chat))]
+            if unknown and all(message["role"] != ASSISTANT for message in chat):
+                names = " and ".join(f"'{role}'" for role in unknown[:MAX_PLACES])
+                raise conversations.EmptyError("", f"no role 'assistant', but {names}")
 
     def _check_nesting(self, place: str, content: Any) -> None:
         """Raise UnusableRowError if a chat's calls, tools or other fields are nested too deep."""

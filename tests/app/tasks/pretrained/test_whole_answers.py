@@ -43,12 +43,18 @@ def list_learned(model, folder, rows, *options):
     [
         {"prompt": chat("?", "m1") + chat("?", "m2")[:1], "completion": chat("?", "m2")[1:]},
         {"history": [["?", "m1"]], "instruction": "?", "output": "m2"},
+        {"history": ["m1", "?"], "response": "m2"},
     ],
-    ids=["prompt", "history"],
+    ids=["prompt", "history", "no question"],
 )
 def test_an_answer_in_a_prompt_is_not_learned_beside_a_chat(row, model, tmp_path):
     rows = [row, {"messages": chat("?", "m3") + chat("?", "m4")}]
     assert list_learned(model, tmp_path, rows) == {"m2", "m3", "m4"}
+
+
+def test_a_completion_without_a_prompt_is_learned_beside_others(model, tmp_path):
+    rows = [{"prompt": "", "completion": "? m1 m2"}, {"prompt": "m3", "completion": "m4"}]
+    assert list_learned(model, tmp_path, rows) == {"m1", "m2", "m4"}
 
 
 @pytest.mark.parametrize("role", ["system", "tool"])
