@@ -306,3 +306,13 @@ def test_a_run_keeps_how_it_was_asked(tmp_path: Path) -> None:
 def test_a_closing_tag_that_is_no_token_is_named(source: str) -> None:
     (note,) = ask(Tokenizer(source, PLAIN.replace("<end>", "<done>")), KINDS["plain"]).notes
     assert "ends answers with <done>, which is no token" in note
+
+
+def test_odd_turns_are_named(source: str) -> None:
+    question, answer = said("Q1", "A1")
+    chats = records_of([question, answer | {"role": "agent"}, answer], [question, answer, answer])
+    chats[1].exchange = True
+    config = by_name.build({"model.kind": "causal-lm", "data.loss": "assistant"})
+    notes = choose_asking(config, chats, Tokenizer(source)).notes
+    assert "the role 'agent' is not learned as an answer, as in a.jsonl line 1" in notes
+    assert "an answer follows another one without a question, as in a.jsonl line 2" in notes

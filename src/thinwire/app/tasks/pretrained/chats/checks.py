@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.app.data.conversations import ASSISTANT, USER, is_learned
+from thinwire.app.data.conversations import ASSISTANT, USER, is_learned, list_unknown_roles
 from thinwire.app.data.message_parts import REASONING
 from thinwire.app.data.record import Record
 from thinwire.app.data.rows import Field
@@ -87,11 +87,26 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
     names = {name for mode in modes for name in mode.arguments}
     if unknown := sorted(name for name in names if name not in str(tokenizer.hf.chat_template)):
         notes.append(f"the chat template has no argument {listed(unknown)}")
+    notes += _check_turns(chats, config.data.loss)
     notes += _check_prompts(chats, tokenizer, config.data.loss)
     if tokenizer.writes_turns:
         notes += _check_stop_token(tokenizer)
         notes += _check_tools(chats, tokenizer, config.data.loss)
     return Asking(tokenizer.thinking_mode, arguments, tuple(notes))
+
+
+def _check_turns(chats: Sequence[Record], loss: str) -> list[str]:
+    """Return notes on the first chats whose speakers may be meant otherwise than they are read."""
+    notes = []
+    for chat in chats if loss == ASSISTANT else ():
+        if roles := list_unknown_roles(chat.content):
+            notes.append(f"the role '{roles[0]}' is not learned as an answer, as in {chat.where}")
+            break
+    for chat in chats:
+        if chat.exchange and [m["role"] for m in chat.content[-2:]] == [ASSISTANT, ASSISTANT]:
+            notes.append(f"an answer follows another one without a question, as in {chat.where}")
+            break
+    return notes
 
 
 def _common_arguments(of_chats: Sequence[dict[str, Any]]) -> dict[str, Any]:
