@@ -38,7 +38,7 @@ class _Choice:
     def settings(self) -> dict[str, Any]:
         """The settings that are not open, by their dotted names, in the order of the fields."""
         names = self._map_names()
-        fields = (field for field in vars(self) if field in names)
+        fields = (field.name for field in dataclasses.fields(self) if field.name in names)
         values = {names[field]: getattr(self, field) for field in fields}
         return {name: value for name, value in values.items() if value is not None}
 

@@ -198,7 +198,7 @@ _KINDS = {message_type: kind for kind, (message_type, _) in _LAYOUTS.items()}
 def encode_message(message: Message, codec: AnyCodec) -> tuple[Kind, bytes]:
     """Return the kind of a message and its payload."""
     kind = _KINDS[type(message)]
-    fields = dict(vars(message))
+    fields = {field.name: getattr(message, field.name) for field in dataclasses.fields(message)}
     ids = fields.pop("ids", ())
     inputs = fields.pop("inputs", None)
     grammar = fields.pop("grammar", "")
