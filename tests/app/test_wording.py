@@ -6,6 +6,7 @@ import dataclasses
 import json
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from thinwire.app.config.config import Config, ConfigError
@@ -18,13 +19,12 @@ from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import DoesNotFitError, RunCompleteError
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import Detail, find_details, mark_details
-from thinwire.utils.json_records import parse_record
 
 
 def describe_failure(error):
     """Return the failure as the starting process reads it from a worker's file."""
     failure = make_failure(error, 0, "--model.dim", config=Config())
-    return parse_record(Failure, json.loads(json.dumps(dataclasses.asdict(failure))))
+    return msgspec.convert(json.loads(json.dumps(dataclasses.asdict(failure))), Failure)
 
 
 def test_the_type_of_a_refusal_says_that_memory_is_lacking():

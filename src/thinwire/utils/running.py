@@ -15,10 +15,11 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+import msgspec
+
 from thinwire.utils.console.words import printable
 from thinwire.utils.digest_cache import find_cache_folder
 from thinwire.utils.disk import write_json
-from thinwire.utils.json_records import parse_record
 from thinwire.utils.lock import FolderLock, is_held
 
 #: It names the file for ``publish_progress``. In the environment, it reaches every worker.
@@ -91,7 +92,7 @@ def list_commands() -> list[Command]:
                 shutil.rmtree(path.parent, ignore_errors=True)
                 continue
             with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
-                command = parse_record(Command, json.loads(path.read_bytes()))
+                command = msgspec.convert(json.loads(path.read_bytes()), Command)
                 progress = read_progress(path.with_name(_PROGRESS))
                 commands.append(dataclasses.replace(command, progress=progress))
     return [command for command in commands if command.process != os.getpid()]

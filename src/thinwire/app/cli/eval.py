@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire.app.cli import eval_data, eval_runs, several_machines
 from thinwire.app.cli.arguments import settings_by_name
 from thinwire.app.cli.finetune_line import join_data_paths
@@ -44,7 +46,6 @@ from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.errors import DataError
-from thinwire.utils.json_records import parse_record
 
 _EXAMPLES = """examples:
   thinwire eval runs/one --base                   the tuned model and its base
@@ -178,7 +179,7 @@ def _build_requests(
     with blame(str(first), ConfigError):
         values, folder, request = _build_request(options | {"run": first, "plugin": plugins})
     prepared = processes.run_in_fork(lambda: [_prepare_other(x, options, nodes) for x in others])
-    records = tuple(parse_record(OtherRun, fields) for fields in prepared)
+    records = tuple(msgspec.convert(fields, OtherRun) for fields in prepared)
     return values, folder, dataclasses.replace(request, others=records)
 
 

@@ -12,6 +12,8 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire.app.cli.arguments import merge_settings, settings_by_name, split_operands
 from thinwire.app.config import foreign
 from thinwire.app.config.choices import RANK, Recipe, compose
@@ -23,7 +25,6 @@ from thinwire.app.launch.local import processes
 from thinwire.app.runs import adapter_config, out_folder, run_exports
 from thinwire.utils.console.screen import console, show_torch_loading, waiting
 from thinwire.utils.errors import DataError
-from thinwire.utils.json_records import parse_record
 
 _MAX_SETTINGS_BYTES = 100_000
 
@@ -138,4 +139,4 @@ def make_recipe(given: Given, scratch: Path | None, nodes: int, trains: bool = F
         return dataclasses.asdict(recipe)
 
     with waiting(console(to_stderr), "reading the data …"):
-        return parse_record(Recipe, processes.run_in_fork(choose_and_describe))
+        return msgspec.convert(processes.run_in_fork(choose_and_describe), Recipe)

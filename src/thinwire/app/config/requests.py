@@ -7,10 +7,11 @@ import enum
 from collections.abc import Mapping, Sequence
 from typing import Any, get_args
 
+import msgspec
+
 from thinwire.app.config.choices import Arrangement, Recipe, compose
 from thinwire.app.config.config import Config
 from thinwire.app.config.given import Given
-from thinwire.utils.json_records import parse_record
 
 OFF, AS_TRAINED = "off", "as-trained"
 #: The bases into which an adapter can be merged: that of the files, and that of the run's stages.
@@ -194,5 +195,5 @@ def from_json(values: Mapping[str, Any] | None) -> Request:
     if values is None:
         return None
     kinds = {kind.__name__: kind for kind in get_args(Request)}
-    request: Request = parse_record(kinds[values["does"]], values)
+    request: Request = msgspec.convert(values, kinds[values["does"]])
     return request

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 from rich.console import Console
 
@@ -59,7 +60,6 @@ from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import counted
-from thinwire.utils.json_records import parse_record
 
 
 def run_generation(
@@ -228,7 +228,7 @@ def _load_images(
         if place.rank == 0:
             prompt, images = encode_image_prompt(generation, request)
     sent = ranks.gather_json(images and dataclasses.asdict(images) | {"files": []})[0]
-    images = images or parse_record(ImageSet, sent)
+    images = images or msgspec.convert(sent, ImageSet)
     encode_images(config, images, range(len(images.table)), generation.model, place)
     return prompt
 

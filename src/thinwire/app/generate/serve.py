@@ -18,12 +18,12 @@ import socket
 import threading
 from collections.abc import Sequence
 
+import msgspec
 import torch
 
 from thinwire.models import TextGenerator
 from thinwire.models.generate import StageMemoryError
 from thinwire.models.generate.messages import Sampling
-from thinwire.utils.json_records import parse_record
 
 #: Has the server's port and its secret. Unlike the job, it does not reach other machines.
 SERVER_VARIABLE = "_THINWIRE_SERVER"
@@ -73,7 +73,7 @@ def answer_orders(generator: TextGenerator, has_base: bool, context: int) -> Non
 def _read_orders(server: socket.socket, orders: queue.SimpleQueue[Order | None]) -> None:
     with contextlib.suppress(OSError), server.makefile("rb") as lines:
         for line in lines:
-            orders.put(parse_record(Order, json.loads(line)))
+            orders.put(msgspec.convert(json.loads(line), Order))
     orders.put(None)
 
 

@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
+
 from thinwire.app.config import spelling
 from thinwire.app.config.choices import Recipe
 from thinwire.app.config.config import Config, ConfigError, PipelineConfig
@@ -26,7 +28,6 @@ from thinwire.app.runs.run_info import RunInfo
 from thinwire.utils.console.screen import show_torch_loading
 from thinwire.utils.console.words import one_line
 from thinwire.utils.errors import LinkError
-from thinwire.utils.json_records import parse_record
 
 if TYPE_CHECKING:
     from thinwire.app.launch.rendezvous import Rendezvous
@@ -188,8 +189,8 @@ class TorchrunPeers(Peers):
 
 def _parse_record(kind: type[T], value: Any) -> T:
     try:
-        return parse_record(kind, value)
-    except TypeError:
+        return msgspec.convert(value, kind)
+    except ValueError:
         raise LinkError("a rank has another release of thinwire; install the same on all") from None
 
 

@@ -10,11 +10,12 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire.app.config.config import ConfigError, DataConfig
 from thinwire.app.data.record import ImageFile, Record, RecordList
 from thinwire.app.runs import kept_data
 from thinwire.utils.console.errors import blame
-from thinwire.utils.json_records import parse_value
 
 #: It is hidden for the same reason as ``KEPT_DATA``.
 HELD_OUT = ".held-out.json"
@@ -57,7 +58,7 @@ def parse_records(values: Iterable[Any]) -> RecordList:
     """Return the records from the JSON values that ``serialize_records`` has written."""
     records = RecordList(Record(**fields) for fields in values)
     for record in records:
-        record.images = parse_value(tuple[ImageFile, ...], record.images)
+        record.images = msgspec.convert(record.images, tuple[ImageFile, ...])
     return records
 
 

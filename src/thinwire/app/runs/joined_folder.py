@@ -10,6 +10,7 @@ import secrets
 import shutil
 from pathlib import Path
 
+import msgspec
 import xxhash
 
 from thinwire.app.config.config import ConfigError
@@ -20,7 +21,6 @@ from thinwire.app.runs.stored_run import CLAIM
 from thinwire.utils import confinement
 from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.disk import make_private_folder, write_json
-from thinwire.utils.json_records import parse_record
 from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
 
 
@@ -67,7 +67,7 @@ class JoinedFolders:
         places = {}
         for note in self._notes.glob("*"):
             with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
-                place = parse_record(Place, json.loads(note.read_bytes()))
+                place = msgspec.convert(json.loads(note.read_bytes()), Place)
                 folder = Path(place.working_folder).resolve(strict=True) / place.folder
                 is_related = self._is_own(folder) or self._is_original(folder)
                 if is_related and not is_held(folder / CLAIM):

@@ -18,13 +18,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire.app.config.config import Config, DataConfig
 from thinwire.app.data import files, hub
 from thinwire.app.data.places import make_absolute, use_slashes
 from thinwire.utils.console.words import printable
 from thinwire.utils.console.wrapping import to_stderr
 from thinwire.utils.disk import write_atomically, write_json
-from thinwire.utils.json_records import parse_record
 from thinwire.utils.units import bytes_text
 
 #: It is hidden, since a run folder may lie in a folder of data, which would gain the copies.
@@ -238,7 +239,7 @@ def delete_kept_data(folder: Path) -> None:
 def read_kept_data(folder: Path) -> KeptData | None:
     """Return the record in a run folder or a scratch folder, unless it is missing or damaged."""
     with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
-        kept = parse_record(KeptData, json.loads((folder / KEPT_DATA / _RECORD).read_bytes()))
+        kept = msgspec.convert(json.loads((folder / KEPT_DATA / _RECORD).read_bytes()), KeptData)
         return dataclasses.replace(kept, folder=make_absolute(folder / KEPT_DATA))  # It has moved.
     return None
 

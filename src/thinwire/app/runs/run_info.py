@@ -10,14 +10,15 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import field
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
+
+import msgspec
 
 from thinwire.app.config.choices import Arrangement
 from thinwire.app.config.given import Given
 from thinwire.app.runs import migration
 from thinwire.app.runs.migration import RUN_FILE
 from thinwire.utils.console.errors import ConfigError
-from thinwire.utils.json_records import get_field_types, parse_value
 
 #: The id of a temporary folder that stands in for a run, so that a mere model can be used.
 STAND_IN = "stand-in"
@@ -220,11 +221,11 @@ def _parse_info(content: str) -> tuple[RunInfo, bool]:
     """Return the intact entries of a file, and whether a run can go on with them."""
     stored = json.loads(content)
     values = {}
-    for name, kind in get_field_types(RunInfo).items():
-        with contextlib.suppress(KeyError, TypeError):
-            values[name] = parse_value(kind, stored[name])
+    for name, kind in get_type_hints(RunInfo).items():
+        with contextlib.suppress(KeyError, ValueError):
+            values[name] = msgspec.convert(stored[name], kind)
     info = RunInfo(**values)
-    damaged = (stored.keys() - values) & get_field_types(_RunState).keys()
+    damaged = (stored.keys() - values) & get_type_hints(_RunState).keys()
     has_paths = all("\0" not in path for path in info.parts)
     has_pairs = all(len(counts) == 2 for counts in info.sockets.values())
     has_threads = info.threads is None or info.threads > 0

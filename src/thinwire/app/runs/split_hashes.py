@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.utils import array_file
 from thinwire.utils.console.errors import blame
-from thinwire.utils.json_records import parse_value
 
 #: A run without samples keeps this file, which has the same entries as ``OWNED`` has for them.
 _HASHES = "hashes.thinwire"
@@ -48,5 +48,5 @@ def read_split(folder: Path) -> SplitHashes:
         document, arrays = array_file.map_file(path, _VERSION)
         array_file.verify_file(path)
         trained = arrays.get("hashes", np.zeros(0, np.int64)).view(np.uint64)
-        pinned = parse_value(list[int], document["pinned"])
-        return SplitHashes(trained, pinned, parse_value(str, document["held_out"]))
+        pinned = msgspec.convert(document["pinned"], list[int])
+        return SplitHashes(trained, pinned, msgspec.convert(document["held_out"], str))

@@ -8,9 +8,10 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+import msgspec
+
 from thinwire.app.runs.migration.summaries import add_score_digest
 from thinwire.utils.disk import close_folder
-from thinwire.utils.json_records import parse_record
 
 SCORES = "scores.jsonl"
 # These are parts of a score's variant.
@@ -94,7 +95,7 @@ def read_scores(folder: Path) -> tuple[list[Score], bool]:
     for line in filter(None, lines):
         try:
             fields = json.loads(line, parse_constant=lambda _: None)
-            score = parse_record(Score, add_score_digest(fields))
+            score = msgspec.convert(add_score_digest(fields), Score)
         except (ValueError, TypeError, RecursionError):
             is_intact = False
             continue

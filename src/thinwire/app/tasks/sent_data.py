@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
 import numpy as np
 import torch
 from torch import Tensor
@@ -23,7 +24,6 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.data.stream import TextStream
 from thinwire.utils import array_file, confinement
 from thinwire.utils.console.words import one_line
-from thinwire.utils.json_records import parse_value
 
 D = TypeVar("D")
 _VERSION = 1
@@ -81,6 +81,6 @@ def _from_json(kind: Any, value: Any, arrays: Mapping[str, np.ndarray]) -> Any:
             return torch.from_numpy(arrays[name]).view(stored_shape).expand(shape)
     if isinstance(kind, type) and dataclasses.is_dataclass(kind):
         hints = inspect.get_annotations(kind, eval_str=True)
-        fields = parse_value(dict[str, Any], value)
+        fields = msgspec.convert(value, dict[str, Any])
         return kind(**{name: _from_json(hints[name], x, arrays) for name, x in fields.items()})
-    return parse_value(kind, value)
+    return msgspec.convert(value, kind)

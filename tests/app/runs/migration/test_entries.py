@@ -2,12 +2,12 @@
 
 import json
 
+import msgspec
 import pytest
 
 from thinwire.app.config.requests import ArrangeRequest
 from thinwire.app.runs.migration import entries
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.utils.json_records import parse_record
 
 BUDGETS = {
     "plan.forward": "delta(entropy:1.9,first=entropy:3.7,second=entropy:2.5,by=token,weighted)",
@@ -84,7 +84,7 @@ def test_the_loss_of_completions_counts_as_given(tmp_path):
 def test_a_request_is_split_into_the_given_and_the_chosen(tmp_path):
     values = {"train.batch": 12, "train.lr": 0.1}
     info = read(tmp_path, arrange={"values": values, "lines": ["a"], "open_batch": [0, 99, False]})
-    request = parse_record(ArrangeRequest, info.arrange)
+    request = msgspec.convert(info.arrange, ArrangeRequest)
     assert (dict(request.given), request.given.arrange) == ({"train.lr": 0.1}, "auto")
     assert (request.recipe.batch, request.recipe.samples) == (12, 99)
 

@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
+
 from thinwire.app.config import by_name
 from thinwire.app.config.address import find_address
 from thinwire.app.config.config import Config, ConfigError
@@ -37,7 +39,6 @@ from thinwire.utils.background import Background
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import full_disk_line, is_disk_full, one_line
-from thinwire.utils.json_records import parse_record
 from thinwire.utils.units import bytes_text
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ class Guest(Agent):
             name = min(differing)
             difference = f"thinwire here and on {greeting['host']} differ in {name}"
             raise ConfigError(f"{difference}{versions.format_older(greeting)}; install the same")
-        offer = parse_record(RunOffer, greeting)
+        offer = msgspec.convert(greeting, RunOffer)
         names = list_code(offer)
         if names and foreign_code.is_refused():
             raise ConfigError(foreign_code.format_refusal(_format_names(names)))

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from thinwire.app.config import by_name
 from thinwire.app.config.requests import ArrangeRequest, from_json
 from thinwire.app.launch.agent import versions
@@ -39,7 +41,6 @@ from thinwire.utils.console import status_line
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import full_disk_line, printable
-from thinwire.utils.json_records import parse_record
 
 
 class Absence(NamedTuple):
@@ -374,7 +375,7 @@ class Joiner(ShardHolder):
             self.on_say(note)
         self._pause_line = ""
         self.check_greeting(greeting)
-        self.offer = parse_record(RunOffer, greeting)
+        self.offer = msgspec.convert(greeting, RunOffer)
         self.starter_name = greeting["host"]
         self.config = self.offer.config
         if greeting["is_held"]:  # No slot is free, so this machine may not need the run's files.

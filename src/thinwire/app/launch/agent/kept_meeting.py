@@ -12,6 +12,8 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+import msgspec
+
 from thinwire.app.config.address import is_here, parse
 from thinwire.app.launch.pairing import pairs
 from thinwire.app.runs import migration
@@ -22,7 +24,6 @@ from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.disk import make_private_folder, write_atomically
-from thinwire.utils.json_records import parse_record
 
 _DAMAGE = (OSError, ValueError, LookupError, TypeError, RuntimeError)
 
@@ -45,7 +46,7 @@ class KeptMeeting:
 def read_kept(folder: Path) -> KeptMeeting:
     """Return what is kept for the run in ``folder``, which is nothing if that is damaged."""
     with contextlib.suppress(*_DAMAGE):
-        return parse_record(KeptMeeting, json.loads(_locate_file(folder).read_bytes()))
+        return msgspec.convert(json.loads(_locate_file(folder).read_bytes()), KeptMeeting)
     return KeptMeeting()
 
 

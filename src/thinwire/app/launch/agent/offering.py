@@ -8,6 +8,8 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from thinwire.app.config import by_name
 from thinwire.app.config.choices import Arrangement
 from thinwire.app.config.config import (
@@ -37,7 +39,6 @@ from thinwire.app.tasks.base import Data, share_models
 from thinwire.network.tls.key import Key
 from thinwire.utils.console.screen import console, is_verbose
 from thinwire.utils.console.words import shell_line
-from thinwire.utils.json_records import parse_record
 
 if TYPE_CHECKING:
     from thinwire.app.launch.coordinator.start import Setup
@@ -236,7 +237,7 @@ def _build_offer(fields: dict[str, Any], job: Job) -> tuple[RunOffer, dict[str, 
         )
     is_resumed = job.folder is not None and job.arrange_request is None
     fields |= {"script": job.script, "request": as_json(request), "resumed": is_resumed}
-    return parse_record(RunOffer, fields), stages
+    return msgspec.convert(fields, RunOffer), stages
 
 
 def _format_resume_command(folder: Path, job: Job, nodes: int) -> str:

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from rich.console import Console
 
 from thinwire.app.launch.failures import Failure
@@ -21,7 +22,6 @@ from thinwire.network.tls.sockets import is_loopback, spawn
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console, shows_status_lines
 from thinwire.utils.console.words import Status, printable
-from thinwire.utils.json_records import parse_record
 from thinwire.utils.units import bytes_text
 
 _COPIES = "checkpoint copies"
@@ -262,13 +262,13 @@ class Machine(Peer):
 
     def on_failed(self, failure: dict[str, Any]) -> None:
         if self.state is State.RUNNING:
-            whole = parse_record(Failure, failure)
+            whole = msgspec.convert(failure, Failure)
             texts = {"reason": whole.reason[:_MAX_CHARS], "cause": whole.cause[:_MAX_CHARS]}
             self.attempt.failure = dataclasses.replace(whole, **texts)  # type: ignore[arg-type]
             self.since = read_clock()
 
     def on_report(self, report: dict[str, Any]) -> None:
-        self.reports.append(parse_record(Report, report).shorten())
+        self.reports.append(msgspec.convert(report, Report).shorten())
 
     def on_pong(self) -> None:
         self.attempt.pings = 2

@@ -15,6 +15,8 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+import msgspec
+
 from thinwire.app.config.address import MeetingPoint, find_own_address
 from thinwire.app.config.config import ConfigError
 from thinwire.app.launch.comparing import Line
@@ -24,7 +26,6 @@ from thinwire.app.launch.rendezvous import open_store
 from thinwire.network.tls import sockets
 from thinwire.utils.background import Background
 from thinwire.utils.console.words import printable
-from thinwire.utils.json_records import parse_record
 
 #: The key of the machine that serves the store. The others draw theirs.
 FIRST = "first"
@@ -163,7 +164,7 @@ class Board:
         cards = dict(self.cards)  # A card is never taken away.
         for key, text in zip(keys, store.multi_get([f"{_KEYS}/{x}" for x in keys]), strict=True):
             try:
-                card = parse_record(Card, json.loads(text))
+                card = msgspec.convert(json.loads(text), Card)
             except (ValueError, TypeError, RecursionError):
                 if key == FIRST:
                     raise

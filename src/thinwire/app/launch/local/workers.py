@@ -20,6 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire.app.config.config import PLAIN_KERNELS, Config
 from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.local import files, processes
@@ -31,7 +33,6 @@ from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console, notify
 from thinwire.utils.console.words import Status
 from thinwire.utils.disk import patiently
-from thinwire.utils.json_records import parse_record
 from thinwire.utils.ram import available_memory, count_oom_kills
 from thinwire.utils.signals import SIGNALS
 from thinwire.utils.units import bytes_text
@@ -186,7 +187,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
                     break
                 self._reported_bytes += len(line)
                 with contextlib.suppress(ValueError):  # A full disk has cut it short.
-                    reports.append(parse_record(Report, json.loads(line)))
+                    reports.append(msgspec.convert(json.loads(line), Report))
         return reports
 
     def handle_signal(self, signum: int) -> bool:
@@ -303,7 +304,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         """Return a worker's report of its failure, if it has written a complete one."""
         path = self.scratch / files.FAILURE.format(self._first_rank + local_rank)
         try:
-            return parse_record(Failure, json.loads(path.read_bytes()))
+            return msgspec.convert(json.loads(path.read_bytes()), Failure)
         except (OSError, ValueError):
             return None
 
@@ -366,7 +367,7 @@ def main(arguments: Sequence[str]) -> int:
     local_rank = int(arguments[1])
     orders = _PipeReader()
     while True:
-        job = parse_record(WorkerJob, json.loads((scratch / files.JOB).read_bytes()))
+        job = msgspec.convert(json.loads((scratch / files.JOB).read_bytes()), WorkerJob)
         code = worker.run_rank(job, scratch, local_rank, orders.attach_stop)
         if code or not worker.should_stay_alive(job):
             return code

@@ -13,12 +13,13 @@ import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any, TypeVar
 
+import msgspec
+
 from thinwire.network.tls import dialling
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import ANSWER_S, Address, Socket
 from thinwire.network.tls.tickets import PAIRING, Way
 from thinwire.utils.console.words import printable
-from thinwire.utils.json_records import parse_record
 
 T = TypeVar("T")
 POLL_S = 0.5  # between two questions; each takes an idle machine a millisecond or two
@@ -128,6 +129,6 @@ def _write_record(writer: asyncio.WriteTransport, record: Any) -> None:
 
 async def _read_record(reader: asyncio.StreamReader, kind: type[T]) -> T:
     try:
-        return parse_record(kind, json.loads(await reader.readline()))
+        return msgspec.convert(json.loads(await reader.readline()), kind)
     except (ValueError, TypeError, RecursionError):
         raise OSError("its message is not understood") from None

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 import xxhash
 
 from thinwire.app.config.spelling import CONFIG_FILE
@@ -27,7 +28,6 @@ from thinwire.app.runs.stored_run import CLAIM, StoredRun
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import printable
 from thinwire.utils.disk import write_json
-from thinwire.utils.json_records import parse_record
 from thinwire.utils.units import bytes_text
 
 #: The folder with a record for each run, and a log for each job.
@@ -64,7 +64,7 @@ def read_record(path: Path) -> Record | None:
     with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
         values = json.loads(path.read_bytes())
         if re.fullmatch(r"[0-9a-f]{16}", path.stem) and "folders" in {**values}:
-            return parse_record(Record, _migrate_record(values))
+            return msgspec.convert(_migrate_record(values), Record)
     return None
 
 

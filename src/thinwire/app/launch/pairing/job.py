@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.spelling import KEPT
 from thinwire.app.launch.agent import leftovers
@@ -22,7 +24,6 @@ from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.utils import confinement, running
 from thinwire.utils.console import status_line
-from thinwire.utils.json_records import parse_record
 
 _GREETING_S = 60.0  # The command has answered a moment ago, so it is there or has ended.
 _PARENT = os.getppid()
@@ -61,7 +62,7 @@ class JobJoiner(Joiner):
     def check_greeting(self, greeting: Mapping[str, Any]) -> None:
         self.send("staying")
         # The data that the owner has named are for runs that bring none, as with data.own.
-        sources = parse_record(RunOffer, greeting).sources
+        sources = msgspec.convert(greeting, RunOffer).sources
         if any(source.is_sent and source.setting.startswith("data.") for source in sources):
             self.overrides = {n: x for n, x in self.overrides.items() if not n.startswith("data.")}
         super().check_greeting(greeting)

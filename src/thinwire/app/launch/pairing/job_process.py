@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import msgspec
+
 from thinwire.app.launch.pairing import options
 from thinwire.app.launch.pairing.exchange import Answer, shorten
 from thinwire.app.launch.pairing.folders import JOBS
@@ -25,7 +27,6 @@ from thinwire.utils import running
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console, notify
 from thinwire.utils.disk import write_json
-from thinwire.utils.json_records import parse_record
 
 _LEAVE_S = 15.0  # for a job to leave its run, and to end its workers
 _TICK_S = 0.5
@@ -207,7 +208,7 @@ def _read_ending(path: Path, code: int, log: Path) -> Ending:
         failure=f"the job has failed; see {log} in the work folder" if 0 < code < 128 else ""
     )
     with contextlib.suppress(OSError, ValueError, TypeError):
-        ending = parse_record(Ending, json.loads(path.read_bytes()))
+        ending = msgspec.convert(json.loads(path.read_bytes()), Ending)
     return dataclasses.replace(ending, code=code)
 
 

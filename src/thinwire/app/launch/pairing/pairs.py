@@ -14,6 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire.app.config.address import parse
 from thinwire.app.launch.pairing import options
 from thinwire.network.tls.key import Key
@@ -22,7 +24,6 @@ from thinwire.utils.config_folder import find_config_folder
 from thinwire.utils.console import wrapping
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.disk import write_atomically
-from thinwire.utils.json_records import parse_record
 
 MAX_PAIRS = 64
 #: The values of ``Pair.consent``.
@@ -138,7 +139,7 @@ def reload_same_pair(pair: Pair) -> Pair | None:
 
 
 def _read_pair(path: Path) -> Pair:
-    pair = _migrate_consent(parse_record(Pair, json.loads(path.read_bytes())))
+    pair = _migrate_consent(msgspec.convert(json.loads(path.read_bytes()), Pair))
     parse(pair.address, may_be_here=True)
     _load_key(pair.secret)
     options.read_limits(pair.options)

@@ -21,6 +21,8 @@ from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from thinwire.app.launch.transfer import blocks
 from thinwire.network.tls.link import Link
 from thinwire.network.tls.pacing import Yielding
@@ -179,7 +181,7 @@ class RpcEndpoint:
             try:
                 kind, values = json.loads(data)
                 getattr(self, f"on_{kind}")(**values)
-            except _MALFORMED as error:
+            except (*_MALFORMED, msgspec.ValidationError) as error:
                 raise ValueError(f"what it says is not understood ({error})") from None
 
     def on_question(self, number: int, about: str, values: dict[str, Any]) -> None:

@@ -15,6 +15,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.choices import Arrangement, Recipe
 from thinwire.app.config.config import BY_EPOCHS, BY_REPLICAS, Config, ConfigError
@@ -27,7 +29,6 @@ from thinwire.app.runs import migration
 from thinwire.app.runs.migration import RUN_FILE
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
-from thinwire.utils.json_records import parse_record
 
 #: Given with ``--resume``, these are meant for the next arrangement, and may not suit the last.
 FOR_NEXT = Role.PLACEMENT | Role.MEMORY
@@ -126,7 +127,7 @@ def read_given(folder: Path, config: Config) -> tuple[Given, Arrangement]:
 
 
 def _check_types(arrangement: Arrangement) -> Arrangement:
-    return parse_record(Arrangement, vars(arrangement))
+    return msgspec.convert(vars(arrangement), Arrangement)
 
 
 def _guess_given(config: Config) -> Given:
@@ -192,7 +193,7 @@ def read_first_request(
     if info.steps or info.arrange is None:
         return None
     try:
-        first = parse_record(ArrangeRequest, info.arrange)
+        first = msgspec.convert(info.arrange, ArrangeRequest)
         written = {name: value for name, value in first.given.items() if value is not None}
         settings = {**first.given, **spelling.convert_values(written, folder)}
     except (AttributeError, LookupError, TypeError, ValueError):

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 
 import thinwire as tw
@@ -36,7 +37,6 @@ from thinwire.utils.cgroups import count_usable_cores
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.words import printable
 from thinwire.utils.errors import LinkError
-from thinwire.utils.json_records import parse_record
 from thinwire.utils.products import find_fastest_dtype
 from thinwire.utils.ram import available_memory
 
@@ -67,7 +67,7 @@ class Surveyor:
                 host += f" {hosts[: rank + 1].count(host)}"
             for index, facts in enumerate(offered):
                 name = f"{host} {facts['device']}" if len(offered) > 1 else host
-                sites.append(parse_record(Site, facts | {"name": name, "index": index}))
+                sites.append(msgspec.convert(facts | {"name": name, "index": index}, Site))
         least_ram = min(ram for _, ram, _ in replies)
         return Sites(sites, [[0.0] * len(sites)] * len(sites)).replace_all(ram=least_ram)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
+import msgspec
+
 import thinwire as tw
 from thinwire import optim
 from thinwire.app.config.config import (
@@ -29,7 +31,6 @@ from thinwire.app.tasks.batches import BatchSampler, Rotation, Samples
 from thinwire.app.tasks.registry import task_of
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.utils.console.words import Detail, counted, listed
-from thinwire.utils.json_records import parse_value
 
 _MAX_CACHED_BYTES = 16 << 30  # bytes of references that a rank has without being asked
 _MIN_VISITS = 1.5  # visits, from which AQ-SGD saves an eighth of a budget's forward bytes
@@ -207,7 +208,7 @@ def build_sampler(config: Config, task: Task, training: Samples) -> BatchSampler
     rotations = [training.rotation] * len(shares)
     local_counts = []
     for replica, targets in enumerate(config.data.own_targets):
-        rotation = parse_value(Rotation | None, config.data.own_rotations[replica])
+        rotation = msgspec.convert(config.data.own_rotations[replica], Rotation | None)
         rotations[replica] = rotation
         local_counts.append(len(targets) if rotation is None else rotation.epoch_size)
     sampler = BatchSampler(

@@ -8,13 +8,13 @@ import re
 from collections.abc import Collection
 from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.tasks.pretrained.chats.grammars import Grammar
 from thinwire.utils.console.words import one_line
-from thinwire.utils.json_records import parse_record
 
 
 class Vocabulary:
@@ -59,8 +59,8 @@ class Vocabulary:
         _start_matcher(self, grammar)
 
     def make_constraint(self, text: str) -> GrammarConstraint:
-        """Return the constraint for the JSON of a ``Grammar``. Raises ValueError or TypeError."""
-        return GrammarConstraint(self, parse_record(Grammar, json.loads(text)))
+        """Return the constraint for the JSON of a ``Grammar``. Raises ValueError."""
+        return GrammarConstraint(self, msgspec.convert(json.loads(text), Grammar))
 
 
 class GrammarConstraint:

@@ -9,6 +9,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import xxhash
 
 import thinwire
@@ -38,7 +39,6 @@ from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import counted, one_line, printable
 from thinwire.utils.disk import write_atomically
-from thinwire.utils.json_records import parse_record
 
 _TRIED_IMAGES = 2  # The second shows whether an image depends on those before it.
 _TRIED_CHARACTERS = 100
@@ -194,7 +194,7 @@ class _Examiner:
         name = f"layouts-{xxhash.xxh3_64_hexdigest(repr(key).encode())}.json"
         try:
             stored = (chat_files.find_image_cache() / name).read_bytes()
-            findings = parse_record(_Findings, json.loads(stored))
+            findings = msgspec.convert(json.loads(stored), _Findings)
         except (OSError, ValueError, TypeError):
             findings = self._try_chat()
         new = {_name_size(file): file for file in files if _name_size(file) not in findings.sizes}
