@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from thinwire.app.config.config import ConfigError
@@ -24,7 +25,6 @@ from thinwire.app.tasks.pretrained.parts import TextSplit
 from thinwire.app.tasks.pretrained.texts import Texts
 from thinwire.utils import array_file, confinement
 from thinwire.utils.console.words import find_details, mark_details, one_line
-from thinwire.utils.json_records import parse_value
 
 VERSION = 1
 _SPLITS = ("train", "validation", "test")
@@ -128,8 +128,8 @@ def _build_texts(document: Any, arrays: Mapping[str, np.ndarray]) -> Texts:
     fields["prompt_end"] = document.get("prompt_end")  # The files of earlier releases lack it.
     fields["classes"] = tuple(fields["classes"])
     fields["notes"] = mark_details(fields["notes"], document["details"])
-    fields["left_out"] = parse_value(list[LeftOut], fields["left_out"])
-    fields["images"] = parse_value(ImageSet | None, fields["images"])
+    fields["left_out"] = msgspec.convert(fields["left_out"], list[LeftOut])
+    fields["images"] = msgspec.convert(fields["images"], ImageSet | None)
     fields["hashes"] = arrays["hashes"].view(np.uint64) if "hashes" in arrays else None
     fields["test"] = None
     for name in document.keys() & {*_SPLITS}:
@@ -137,7 +137,7 @@ def _build_texts(document: Any, arrays: Mapping[str, np.ndarray]) -> Texts:
         own = {key.removeprefix(prefix): x for key, x in arrays.items() if key.startswith(prefix)}
         fields[name] = dataclasses.replace(
             TextSplit.from_arrays(own),
-            pools=parse_value(list[Pool], document[name]["pools"]),
+            pools=msgspec.convert(document[name]["pools"], list[Pool]),
             is_partial=bool(document[name]["is_partial"]),
         )
     return Texts(**fields)
