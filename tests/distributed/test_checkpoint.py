@@ -188,12 +188,12 @@ def restored_from(rank: int, world_size: int, folder: str, junk: Any) -> None:
 @pytest.mark.parametrize(
     ("junk", "what"),
     [
-        (None, "all of it"),
-        ([], "all of it"),
-        ({"step": -1}, "step"),
-        ({"counters": [{}]}, "counters"),
-        ({"references": {}}, "references"),
-        ({"frozen": {"broken": True, "weights": {}, "inputs": 0}}, "frozen.broken"),
+        (None, "not a mapping"),
+        ([], "not a mapping"),
+        ({"step": -1}, "$.step"),
+        ({"counters": [{}]}, "$.counters[0]"),
+        ({"references": {}}, "$.references"),
+        ({"frozen": {"broken": True, "weights": {}, "inputs": 0}}, "$.frozen.broken"),
     ],
 )
 def test_what_no_checkpoint_returns_is_refused(
@@ -201,5 +201,6 @@ def test_what_no_checkpoint_returns_is_refused(
 ) -> None:
     found = pool.run(restored_from, str(tmp_path), junk, world_size=2, raises=False)
     for error in found:
-        assert f"not a pipeline's state: {what} is not what checkpoint returns" in error.message
+        assert "not a pipeline's state, as checkpoint returns it: " in error.message
+        assert what in error.message
     assert "ValueError" in {error.type_name for error in found}

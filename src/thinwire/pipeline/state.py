@@ -8,77 +8,82 @@ import contextlib
 import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, NotRequired, TypedDict
 
+import msgspec
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
-from thinwire.counters import SUMS, LinkCounters, Tally, link_name, upgrade_counts
+from thinwire.counters import LinkCounters, link_name
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.references import LinkReferences, name_rows
 from thinwire.pipeline.tied import TiedGradients
 from thinwire.schemes import scheme
 from thinwire.store import checkpoint
-from thinwire.utils.json_checks import (
-    Sometimes,
-    fault,
-    list_of,
-    number,
-    optional,
-    record,
-    text,
-    values_of,
-    whole,
-)
 from thinwire.utils.spec import respell_spec
 
 _FROZEN_FILE = "frozen.safetensors"
 _TIED_FILE = "tied.safetensors"
 
-
-def _pair(value: Any) -> bool:
-    """Check for two sums of squares."""
-    return list_of(number)(value) and len(value) == 2
+#: A whole number that JSON carries exactly.
+Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
 
 
-def counters(value: Any) -> bool:
-    """Check for a result of ``LinkCounters.state``."""
-    if not isinstance(value, dict) or not {"edge", "direction", "codec"} <= value.keys():
-        return False
-    value = upgrade_counts(value)
-    sums = [value.get(name) for name in SUMS]
-    kinds = value.get("kinds")
-    if not isinstance(kinds, dict):
-        return False
-    fields = {field.name for field in dataclasses.fields(Tally)}
-    tallies = [*sums, *kinds.values()]
-    return (
-        type(value["edge"]) is int
-        and text(value["direction"])
-        and text(value["codec"])
-        and whole(value.get("rested"))
-        and whole(value.get("rested_values"))
-        and whole(value["side_values"])
-        and values_of(_pair)(value.get("gained"))
-        and all(map(values_of(whole), tallies))
-        and all(tally.keys() <= fields for tally in tallies if tally is not None)
-        and all(fields <= tally.keys() for tally in sums if tally is not None)
-    )
+# ``Tally.add_all`` takes every key for the name of a field.
+class _SavedTally(msgspec.Struct, forbid_unknown_fields=True):
+    messages: Count
+    payload_bytes: Count
+    header_bytes: Count
+    values: Count
 
 
-_LEARNED = {"edge": whole, "direction": text, "tensor": whole, "role": text, "scheme": text}
-_REFERENCES = {**_LEARNED, "keys": whole, "bytes": whole, "precision": text}
-#: The form of ``Pipeline.checkpoint``'s result.
-STATE_FORM: dict[str, Any] = {
-    "step": whole,
-    "counters": list_of(counters),
-    "references": list_of(record(_REFERENCES)),
-    "learned": list_of(record(_LEARNED)),
-    "plugins": Sometimes(list_of(record(_LEARNED))),
-    "frozen": {"broken": optional(whole), "weights": values_of(text), "inputs": whole},
-    "tied": Sometimes(optional(text)),
-}
+class SavedCounters(TypedDict):
+    """The result of ``LinkCounters.state``."""
+
+    edge: int
+    direction: str
+    codec: str
+    rested: Count
+    rested_values: Count
+    side_values: NotRequired[Count]
+    gained: dict[str, tuple[float, float]]
+    training: _SavedTally
+    steady: _SavedTally
+    evaluation: _SavedTally
+    kinds: dict[str, _SavedTally]
+
+
+class _SavedLinkEnd(TypedDict):
+    edge: Count
+    direction: str
+    tensor: Count
+    role: str
+    scheme: str
+
+
+class _SavedReferences(_SavedLinkEnd):
+    keys: Count
+    bytes: Count
+    precision: str
+
+
+class _SavedFrozen(TypedDict):
+    broken: Count | None
+    weights: dict[str, str]
+    inputs: Count
+
+
+class SavedPipeline(TypedDict):
+    """The result of ``Pipeline.checkpoint``."""
+
+    step: Count
+    counters: list[SavedCounters]
+    references: list[_SavedReferences]
+    learned: list[_SavedLinkEnd]
+    plugins: NotRequired[list[_SavedLinkEnd]]
+    frozen: _SavedFrozen
+    tied: NotRequired[str | None]
 
 
 def fresh(step: int) -> dict[str, Any]:
@@ -93,11 +98,13 @@ def read(saved: Any) -> dict[str, Any]:
     Raises:
         ValueError: If ``saved`` is not such a result.
     """
-    invalid_part = fault(saved, STATE_FORM) if isinstance(saved, Mapping) else "all of it"
-    if invalid_part is not None:
-        raise ValueError(f"not a pipeline's state: {invalid_part} is not what checkpoint returns")
-    # Earlier releases saved no state of plugins or of tied gradients.
-    return {"plugins": [], "tied": None, **saved}
+    try:
+        # Earlier releases saved no state of plugins or of tied gradients.
+        state = {"plugins": [], "tied": None, **saved}
+        msgspec.convert(state, SavedPipeline)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"not a pipeline's state, as checkpoint returns it: {error}") from None
+    return state
 
 
 def save_references(references: LinkReferences, folder: Path) -> list[dict[str, Any]]:

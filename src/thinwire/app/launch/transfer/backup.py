@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import xxhash
 from safetensors import SafetensorError
 
@@ -30,8 +30,8 @@ from thinwire.app.runs.checkpoint.latest import shards_per_replica
 from thinwire.app.runs.checkpoint.weights import MODEL_FILE
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.models.files import open_any_size
+from thinwire.pipeline.state import Count
 from thinwire.store.flush import flush
-from thinwire.utils import json_checks
 from thinwire.utils.disk import patiently
 
 _MANIFEST_BYTES = 1 << 26
@@ -97,8 +97,10 @@ class BackupStore:
         If the transfer ``is_early``, a part of one is enough.
         """
         names = _name_shard_files(self._step, self._size)
-        if not json_checks.values_of(json_checks.whole)(sizes):
-            raise OSError("the sizes of its files are missing")
+        try:
+            sizes = msgspec.convert(sizes, dict[str, Count])
+        except ValueError:
+            raise OSError("the sizes of its files are missing") from None
         if f"{BACKUP}/{BASE_ROWS}" in sizes:
             names.append(BASE_ROWS)
         if is_early:
@@ -149,8 +151,10 @@ class BackupStore:
             if not (is_ours and is_alike and shards_per_replica(shard) == self._size):
                 raise DamagedError(f"rank-{rank} belongs to another checkpoint")
             await _verify_weights(shard)
-        if not _are_valid_facts(facts):
-            raise DamagedError("its description is not what thinwire writes")
+        try:
+            msgspec.convert(facts, _Facts)
+        except ValueError:
+            raise DamagedError("its description is not what thinwire writes") from None
         self._backup_dir.mkdir(exist_ok=True)
         if (self._staging / BASE_ROWS).exists():
             _read_tensor_names(self._staging / BASE_ROWS)
@@ -206,12 +210,11 @@ def _has_same_manifest(folder: Path, shard: Shard) -> bool:
     return False
 
 
-def _are_valid_facts(facts: Any) -> bool:
-    checks: Mapping[str, Callable[[Any], bool]] = {
-        "system": json_checks.text,
-        "base": json_checks.values_of(json_checks.text),
-    }
-    return isinstance(facts, dict) and all(k in checks and checks[k](facts[k]) for k in facts)
+class _Facts(msgspec.Struct, forbid_unknown_fields=True):
+    """The only entries that another machine may put into the ``run.json`` of a backup."""
+
+    system: str = ""
+    base: dict[str, str] = msgspec.field(default_factory=dict)
 
 
 async def _verify_weights(shard: Shard) -> None:

@@ -22,14 +22,95 @@ from __future__ import annotations
 import platform
 from collections.abc import Mapping
 from pathlib import PurePosixPath
-from typing import Any
+from typing import Annotated, Any, NotRequired, TypedDict
 
+import msgspec
 import torch
 
 import thinwire as tw
-from thinwire.pipeline.state import STATE_FORM, counters
-from thinwire.utils import json_checks
-from thinwire.utils.json_checks import Sometimes, list_of, number, optional, text, values_of, whole
+from thinwire.pipeline.state import Count, SavedCounters, SavedPipeline
+from thinwire.utils.console.words import one_line
+
+_ProcessCount = Annotated[int, msgspec.Meta(ge=1, le=1 << 16)]
+
+
+class _Versions(TypedDict):
+    torch: str
+    python: str
+    thinwire: str
+
+
+class _Weights(TypedDict):
+    names: list[str]
+    numbers: dict[str, float]
+
+
+class _Health(TypedDict):
+    applied: Count
+    sound: Count
+    skipped: Count
+    in_a_row: Count
+    ceiling: float
+
+
+class _Best(TypedDict):
+    step: Count
+    loss: float
+    stale: Count
+
+
+class _Clock(TypedDict):
+    steps: Count
+    tokens: Count
+    processed: NotRequired[Count]
+    step_s: float
+    cpu_s: float
+    compute_s: float
+    codec_s: float
+    wait_s: float
+    link_s: float
+    exchange_s: NotRequired[float]
+    hidden_s: NotRequired[float]
+
+
+class _Journal(TypedDict):
+    tokens: Count
+    loss: float | None
+    health: _Health
+    unvalidated: NotRequired[Count]
+    sent: NotRequired[Count]
+    sent_before: NotRequired[Count]
+    best: NotRequired[_Best]
+    clock: _Clock
+
+
+class _File(TypedDict):
+    bytes: Count
+    xxh3: str
+
+
+class _Manifest(TypedDict):
+    step: Count
+    run: str
+    branch: NotRequired[str]
+    attempt: str
+    rank: Count
+    world_size: _ProcessCount
+    num_stages: _ProcessCount
+    stages: list[Count]
+    steps: Count
+    steps_per_epoch: Count
+    text: str
+    threads: Count
+    versions: _Versions
+    config: str
+    weights: _Weights
+    pipeline: SavedPipeline
+    journal: _Journal
+    exchange: NotRequired[SavedCounters]
+    slices: NotRequired[list[SavedCounters]]
+    lost: NotRequired[list[Count]]
+    files: dict[str, _File]
 
 
 def software_versions() -> dict[str, str]:
@@ -43,60 +124,17 @@ def software_versions() -> dict[str, str]:
 
 def find_manifest_fault(manifest: Mapping[str, Any]) -> str | None:
     """Return what is wrong with a manifest of the current format; None if it is valid."""
-    wrong = json_checks.fault(manifest, _MANIFEST)
-    if wrong is None and manifest["rank"] >= manifest["world_size"]:
+    try:
+        msgspec.convert(manifest, _Manifest)
+    except ValueError as error:
+        return one_line(error)
+    if manifest["rank"] >= manifest["world_size"]:
         return "its rank is not one of its world_size"
-    return None if wrong is None else f"its {wrong} is not what thinwire writes"
-
-
-def _is_process_count(value: Any) -> bool:
-    return type(value) is int and 0 < value <= 1 << 16
-
-
-def _is_file_listing(value: Any) -> bool:
-    """Return whether these are files inside the folder, each with a size and a digest."""
-    is_listing = values_of(json_checks.record({"bytes": whole, "xxh3": text}))
-    return is_listing(value) and all(_is_safe_relative_path(name) for name in value)
+    if not all(map(_is_safe_relative_path, manifest["files"])):
+        return "it lists a file outside its folder"
+    return None
 
 
 def _is_safe_relative_path(name: str) -> bool:
     path = PurePosixPath(name)
     return not path.is_absolute() and ".." not in path.parts and "\0" not in name
-
-
-_CLOCK = ("step_s", "cpu_s", "compute_s", "codec_s", "wait_s", "link_s")
-_MANIFEST: dict[str, Any] = {
-    "step": whole,
-    "run": text,
-    "branch": Sometimes(text),
-    "attempt": text,
-    "rank": whole,
-    "world_size": _is_process_count,
-    "num_stages": _is_process_count,
-    "stages": list_of(whole),
-    "steps": whole,
-    "steps_per_epoch": whole,
-    "text": text,
-    "threads": whole,
-    "versions": {"torch": text, "python": text, "thinwire": text},
-    "config": text,
-    "weights": {"names": list_of(text), "numbers": values_of(number)},
-    "pipeline": STATE_FORM,
-    "journal": {
-        "tokens": whole,
-        "loss": optional(number),
-        "health": dict.fromkeys(("applied", "sound", "skipped", "in_a_row"), whole)
-        | {"ceiling": number},
-        "unvalidated": Sometimes(whole),
-        "sent": Sometimes(whole),
-        "sent_before": Sometimes(whole),
-        "best": Sometimes({"step": whole, "loss": number, "stale": whole}),
-        "clock": dict.fromkeys(_CLOCK, number)
-        | {"steps": whole, "tokens": whole, "exchange_s": Sometimes(number)}
-        | {"hidden_s": Sometimes(number), "processed": Sometimes(whole)},
-    },
-    "exchange": Sometimes(counters),  # of several replicas
-    "slices": Sometimes(list_of(counters)),  # of tensor parallelism
-    "lost": Sometimes(list_of(whole)),
-    "files": _is_file_listing,
-}

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, NotRequired, TypedDict
+
+import msgspec
 
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.tools.study.grid import StudyCase
-from thinwire.utils.json_checks import Check, fault, list_of, number, record, text, values_of, whole
 
 RESULTS = "results.jsonl"
 EXCHANGE = "exchange"  # the direction of traffic to other replicas
@@ -20,6 +22,48 @@ _LINK = (
     *("steady_bits_per_value", "gain_db"),
 )
 
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
+_Finite = Annotated[float, msgspec.Meta(gt=-1e100, lt=1e100)]  # Sums of squares stay finite.
+
+
+class _Score(TypedDict):
+    split: str
+    codec: str
+    loss: _Finite
+    accuracy: NotRequired[_Finite]
+
+
+class _Link(TypedDict):
+    direction: str
+    payload_bytes: _Count
+    header_bytes: _Count
+    values: _Count
+
+
+class _Point(TypedDict):
+    step: _Count
+    val_loss_codec: _Finite
+    bytes: dict[str, _Count]
+
+
+class _FailedRun(TypedDict):
+    key: str
+    seed: _Count
+    failed: str
+
+
+class _CompleteRun(TypedDict):
+    """The keys of a result that the tables need."""
+
+    key: str
+    seed: _Count
+    scores: Annotated[list[_Score], msgspec.Meta(min_length=1)]
+    links: list[_Link]
+    curve: Annotated[list[_Point], msgspec.Meta(min_length=1)]
+    compute_ms: _Finite
+    stages: Annotated[int, msgspec.Meta(ge=1, lt=1 << 53)]
+    microbatches: Annotated[int, msgspec.Meta(ge=1, lt=1 << 53)]
+
 
 def load(folder: Path) -> dict[str, Result]:
     """Return the results in a study's folder by their case's key.
@@ -29,51 +73,11 @@ def load(folder: Path) -> dict[str, Result]:
     file = folder / RESULTS
     results: dict[str, Result] = {}
     for line in file.read_bytes().splitlines() if file.exists() else []:
-        try:
-            result = json.loads(line)
-        except (ValueError, RecursionError):
-            continue
-        if isinstance(result, dict) and _is_result(result):
+        with contextlib.suppress(ValueError, RecursionError):
+            result = msgspec.convert(json.loads(line), dict[str, Any])
+            msgspec.convert(result, _FailedRun if "failed" in result else _CompleteRun)
             results[result["key"]] = result
     return results
-
-
-def _finite(value: Any) -> bool:
-    return number(value) and abs(value) < _LARGEST
-
-
-def _some(check: Check) -> Check:
-    return lambda value: list_of(check)(value) and bool(value)
-
-
-_LARGEST = 1e100  # sums of squares stay finite
-_NAMED = {"key": text, "seed": whole}
-_BROKEN = {**_NAMED, "failed": text}
-_COMPLETE = {
-    **_NAMED,
-    "scores": _some(record({"split": text, "codec": text, "loss": _finite})),
-    "links": list_of(
-        record({"direction": text, "payload_bytes": whole, "header_bytes": whole, "values": whole})
-    ),
-    "curve": _some(
-        record({"step": whole, "val_loss_codec": _finite, "bytes": values_of(whole)}),
-    ),
-    "compute_ms": _finite,
-    "stages": whole,
-    "microbatches": whole,
-}
-
-
-def _is_result(value: Mapping[str, Any]) -> bool:
-    """Return whether ``value`` has everything that the tables need."""
-    if "failed" in value:
-        return fault(value, _BROKEN) is None
-    return (
-        fault(value, _COMPLETE) is None
-        and all(_finite(score.get("accuracy", 0)) for score in value["scores"])
-        and value["stages"] > 0
-        and value["microbatches"] > 0
-    )
 
 
 def append(folder: Path, result: Result) -> None:
