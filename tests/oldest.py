@@ -42,6 +42,7 @@ TESTS = {
         "zfpy": select("codecs/test_by_traffic.py", "zfp_has_its_rate_exactly"),
         "rich": select("app/train/test_report.py"),
         "psutil": select("network/test_interfaces.py"),
+        "msgspec": select("test_converted_types.py") + select("app/runs/test_manifest.py"),
         "pillow": select("app/tasks/vision/test_folder.py"),
         "safetensors, tensorboard, wandb": select(
             "app/train/test_page.py", "tensorboard_and_wandb_have_the_scalars"
