@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import time
-from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -84,8 +84,7 @@ class Host:
 
 def _sent() -> int:
     """Return the bytes that this host's device has sent, packet headers included."""
-    devices = Path("/proc/self/net/dev").read_text()
-    return int(devices.partition(f"{os.environ['GLOO_SOCKET_IFNAME']}:")[2].split()[8])
+    return psutil.net_io_counters(pernic=True)[os.environ["GLOO_SOCKET_IFNAME"]].bytes_sent
 
 
 if __name__ == "__main__":

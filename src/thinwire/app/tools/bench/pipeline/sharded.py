@@ -6,8 +6,7 @@ so that a step gathers each block only twice. Its blocks wait as long in all as 
 
 from __future__ import annotations
 
-from pathlib import Path
-
+import psutil
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -43,6 +42,5 @@ def sharded_model(work: Workload) -> nn.Module:
 
 def sent_by_host() -> int:
     """Return the bytes that have left this host's network interfaces, with all headers."""
-    lines = Path("/proc/self/net/dev").read_text(encoding="ascii").splitlines()[2:]
-    rows = (line.replace(":", " ").split() for line in lines)
-    return sum(int(row[9]) for row in rows if row[0] != "lo")
+    interfaces = psutil.net_io_counters(pernic=True)
+    return sum(counters.bytes_sent for name, counters in interfaces.items() if name != "lo")
