@@ -40,11 +40,6 @@ os.environ["OMP_NUM_THREADS"] = "1"
 # Otherwise each run would ask the desktop to stay awake, from a process beside its ranks.
 os.environ.pop("DBUS_SESSION_BUS_ADDRESS", None)
 
-# Machines behind a slow mirror may set a timeout of decades, which overflows the wait of the hub's
-# client for a new connection. The hubs of the tests need a new one for each request.
-if float(os.environ.get("HF_HUB_ETAG_TIMEOUT", "0")) > 86_400:
-    os.environ["HF_HUB_ETAG_TIMEOUT"] = "86400"
-
 # On shared cores, the time of an example says nothing about the code. Each run draws new examples.
 settings.register_profile("shared cores", deadline=None, max_examples=50)
 settings.load_profile("shared cores")

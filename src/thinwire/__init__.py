@@ -6,6 +6,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from thinwire.utils import broken_packages as _broken_packages
+from thinwire.utils import environment as _environment
 from thinwire.utils import lazy_imports as _lazy_imports
 
 __version__ = "0.2.0"
@@ -90,6 +91,8 @@ if TYPE_CHECKING:
     from thinwire.utils.errors import PeerAborted as PeerAborted
     from thinwire.utils.errors import SpecError as SpecError
     from thinwire.utils.spec import parse as parse
+
+_environment.cap_hub_timeouts()  # here, since transformers and datasets ask the hub too
 
 # Names are imported when first used: torch takes seconds, and the command's errors need none of it.
 _HOME_OF = _lazy_imports.read_homes(__file__)

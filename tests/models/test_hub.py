@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import json
+import os
 import shutil
 import time
 from collections.abc import Iterator
@@ -25,7 +26,8 @@ from thinwire.app.launch.error_reports import make_failure
 from thinwire.app.tasks.pretrained.meta_model import wrap_model_errors
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.models.files import INDEX, WHOLE, Files
-from thinwire.models.hub import HubError
+from thinwire.models.hub import HubError, explain_errors
+from thinwire.utils.environment import cap_hub_timeouts
 from thinwire.utils.hub_file import HubFile
 from thinwire.utils.hub_requests import is_unreachable
 
@@ -97,6 +99,23 @@ def test_a_model_that_cannot_be_had_is_one_line_that_says_what_to_do(
         tw.load(model, 0, 2, revision="v0")
     assert "\n" not in str(caught.value)
     assert is_unreachable(caught.value) == (model == "somebody/down")
+
+
+def test_an_error_that_is_not_the_networks_does_not_blame_it(hub: Path) -> None:
+    explained = explain_errors("somebody/model", "config.json", None)
+    with pytest.raises(HubError, match=r"has failed \(OverflowError: odd\)$"), explained:
+        raise OverflowError("odd")
+
+
+@pytest.mark.parametrize("name", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
+def test_a_timeout_of_decades_is_capped_here_and_for_workers(
+    hub: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setenv(name, "1500000000")
+    monkeypatch.setattr(constants, name, 1_500_000_000)
+    cap_hub_timeouts()
+    assert (os.environ[name], getattr(constants, name)) == ("86400", 86400)
+    Files("somebody/model").need("config.json")
 
 
 def test_a_rank_says_that_the_hub_does_not_answer_for_a_model_that_was_there(

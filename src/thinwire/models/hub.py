@@ -227,7 +227,9 @@ def _describe_error(model: str, name: str, revision: str | None, error: BaseExce
     if isinstance(error, errors.OfflineModeIsEnabled | errors.LocalEntryNotFoundError):
         return f"{lacking}, and HF_HUB_OFFLINE is set; unset it, or {copied}"
     text = " ".join(f"{type(error).__name__}: {error}".split())
-    if may_pass(error) and model_folder(model).is_dir():  # So no folder was meant.
+    if not may_pass(error):
+        return f"{lacking}, and fetching it from {hub} has failed ({text})"
+    if model_folder(model).is_dir():  # So no folder was meant.
         return f"the hub {hub} does not answer, and {name} of {model} is still needed ({text})"
     return f"{lacking}, and {hub} can't be reached ({text}); try again with a network, or {copied}"
 

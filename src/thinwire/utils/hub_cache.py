@@ -58,7 +58,7 @@ def resolve_commit(model: str, revision: str | None, refresh: bool = False) -> s
 
 
 def _look_up_commit(model: str, revision: str) -> str | None:
-    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+    from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
 
     ref = model_folder(model) / "refs" / revision
     cached = None
@@ -66,9 +66,8 @@ def _look_up_commit(model: str, revision: str) -> str | None:
         cached = ref.read_text("ascii")
     # Unlike the client's resolve_revision, this has a timeout, and works with a mirror of files.
     try:
-        ask = functools.partial(
-            get_hf_file_metadata, hf_hub_url(model, "config.json", revision=revision)
-        )
+        url = hf_hub_url(model, "config.json", revision=revision)
+        ask = functools.partial(get_hf_file_metadata, url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
         found = ask(timeout=_SHORT_TIMEOUT_S) if cached else ask_briefly(ask, is_needed=True)
         commit = found.commit_hash
     except Exception as error:  # noqa: BLE001  also what the client's HTTP library raises

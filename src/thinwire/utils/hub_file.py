@@ -73,9 +73,11 @@ class HubFile:
     @classmethod
     def ask(cls, model: str, name: str, revision: str | None) -> HubFile:
         """Ask the hub with a HEAD request. Raises the errors of huggingface_hub."""
-        from huggingface_hub import get_hf_file_metadata, hf_hub_url
+        from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
 
-        found = get_hf_file_metadata(hf_hub_url(model, name, revision=revision))
+        url = hf_hub_url(model, name, revision=revision)
+        # The client's default is the timeout at its import, which may not have been capped yet.
+        found = get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
         etag = found.etag or ""
         commit = found.commit_hash or ""
         # All three become names of files.

@@ -94,9 +94,10 @@ def fetch(path: str, spec: str | None = None, validating: bool = False) -> Fetch
         raise DataError(f"there is no {path} here, and no data set of that id on {hub}") from None
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
         reason = " ".join(f"{type(error).__name__}: {error}".split())
-        line = f"there is no {path} here, and {hub} can't be reached ({reason})"
         if not any(map(may_pass, iter_causes(error))):
+            line = f"there is no {path} here, and fetching it from {hub} has failed ({reason})"
             raise DataError(line) from None
+        line = f"there is no {path} here, and {hub} can't be reached ({reason})"
         if _is_in_cache(name):  # So no folder was meant.
             line = f"the hub {hub} does not answer, and files of {name} are still needed ({reason})"
         raise _UnreachableDataError(line) from None
