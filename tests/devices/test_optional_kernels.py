@@ -15,6 +15,7 @@ from tests.models.test_linear_attention import find_original, install
 from thinwire.models import linear_attention
 from thinwire.models.delta_rule import apply_delta_rule
 from thinwire.utils import optional_kernels
+from thinwire.utils._torch_internals import turn_off_precompiled_kernels
 
 LAYERS = {"num_hidden_layers": 2, "layer_types": ["linear_attention"] * 2}
 NAME = "torch_chunk_gated_delta_rule"
@@ -171,3 +172,11 @@ def test_a_machine_waits_beyond_its_timeout_for_another_that_compiles(tmp_path, 
         assert "compiling the kernels of flash-linear-attention" in first.out.read_text()
         assert "begins again" not in first.out.read_text()
         assert second.out.read_text().count("compiled for") == 1
+
+
+def test_torchs_precompiled_kernels_are_switched_off_where_it_has_them(monkeypatch):
+    turn_off_precompiled_kernels()
+    switched = []
+    monkeypatch.setattr(torch._native, "set_aot_enabled", switched.append, raising=False)
+    turn_off_precompiled_kernels()
+    assert switched == [False]

@@ -151,6 +151,12 @@ def has_fast_cpu_products(dtype: torch.dtype) -> bool:
     return bool(torch.ops.mkldnn._is_mkldnn_fp16_supported())
 
 
+def turn_off_precompiled_kernels() -> None:
+    """Switch off the Triton kernels that torch includes from 2.16 on, for H100 and B200."""
+    with contextlib.suppress(AttributeError):  # an earlier release
+        torch._native.set_aot_enabled(False)  # type: ignore[attr-defined]
+
+
 def is_in_backward() -> bool:
     """Return whether this thread is inside a backward pass, as when activations are recomputed."""
     return bool(torch._C._current_graph_task_id() != -1)

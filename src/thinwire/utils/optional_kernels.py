@@ -11,6 +11,7 @@ import logging
 
 import torch
 
+from thinwire.utils._torch_internals import turn_off_precompiled_kernels
 from thinwire.utils.allocation import SuppressOom, find_oom_error
 from thinwire.utils.console.words import describe_error, printable
 
@@ -38,6 +39,7 @@ def turn_off() -> None:
     python_native = importlib.import_module("torch.backends.python_native")
     for language in python_native.available_dsls:
         getattr(python_native, language).enabled = False
+    turn_off_precompiled_kernels()
 
 
 def are_allowed() -> bool:
