@@ -88,3 +88,14 @@ os.write(told.stdin.fileno(), bytes(1))
 print(told.wait(20))
 """
     assert run(tmp_path, code) == "1 None\n3\n"
+
+
+@pytest.mark.long
+def test_a_crash_in_a_fork_is_named_as_one(tmp_path: Path) -> None:
+    code = """
+try:
+    processes.run_in_fork(lambda: os.kill(os.getpid(), signal.SIGKILL))
+except ValueError as error:
+    print(error)
+"""
+    assert run(tmp_path, code) == "the process that prepares the run has crashed (Killed)\n"

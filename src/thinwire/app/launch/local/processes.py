@@ -258,12 +258,15 @@ def run_in_fork(function: Callable[[], Any]) -> Any:
                     outcome = {"value": function()}
             except (ValueError, OSError) as error:
                 outcome = {"error": str(error)}
+            except MemoryError:
+                outcome = {"error": "this machine has run out of memory while preparing the run"}
             file.write_text(json.dumps(outcome), encoding="utf-8")
             return 0
 
         exit_code = ForkedProcess(write_result).wait() if can_fork() else write_result()
         if exit_code:
-            raise ConfigError("the data could not be read")
+            cause = signal.strsignal(-exit_code) if exit_code < 0 else f"exit code {exit_code}"
+            raise ConfigError(f"the process that prepares the run has crashed ({cause})")
         outcome = json.loads(file.read_text(encoding="utf-8"))
     if "error" in outcome:
         raise ConfigError(outcome["error"])
