@@ -343,6 +343,8 @@ def test_bad_requests_get_an_error_in_openais_form_and_the_next_one_works(qwen):
         ({"max_tokens": 0}, "max_tokens"),
         ({"stop": ["a"] * 17}, "stop"),
         ({"messages": []}, "messages"),
+        ({"messages": HELLO * 4097}, "messages"),
+        ({"tools": [{}] * 4097}, "tools"),
         ({"messages": [{"role": "user"}]}, "messages[0].content"),
         (
             {"messages": [{"role": "user", "content": [{"type": "image_url"}]}]},
@@ -355,6 +357,21 @@ def test_a_field_that_cannot_be_honoured_is_named(fields, name):
     with pytest.raises(ApiError, match=re.escape(name)) as refusal:
         parse_request(json.dumps({"messages": HELLO} | fields).encode())
     assert (refusal.value.status, refusal.value.param) == (400, name)
+
+
+def test_the_values_of_a_body_and_of_the_arguments_in_it_share_a_limit():
+    call = {"function": {"name": "f", "arguments": json.dumps({"a": [0] * 60_000})}}
+    body = {"messages": [*HELLO, {"role": "assistant", "tool_calls": [call]}]}
+    parse_request(json.dumps(body).encode())
+    with pytest.raises(ApiError, match="more than 100,000 values"):
+        parse_request(json.dumps(body | {"other": [0] * 60_000}).encode())
+
+
+def test_all_fields_count_before_a_prompt_is_tokenized(qwen):
+    text = "x" * 500_000
+    tool = {"function": {"name": "f", "description": text}}
+    for fields in ({"messages": [HELLO[0] | {"name": text}]}, {"messages": HELLO, "tools": [tool]}):
+        assert qwen.post(fields)[1]["error"]["message"].endswith(" characters.")
 
 
 def test_any_damage_of_a_request_is_taken_or_refused():

@@ -19,6 +19,7 @@ from thinwire.utils.console.words import printable
 
 #: A prompt with more characters for each token of the context is refused before it is tokenized.
 _MAX_TOKEN_CHARS = 32
+_SPARE_CHARS = 200_000  # for text that a template leaves out, such as earlier thoughts
 _MAX_NOTES = 200
 
 
@@ -86,9 +87,11 @@ class ServedModel:
         return dataclasses.replace(chat, tools=tools, template_arguments=arguments, notes=notes)
 
     def _encode(self, chat: ChatRequest, context: int) -> list[int]:
-        characters = sum(len(message["content"]) for message in chat.messages)
+        # A template may write any field. The set counts a thought once, under all its names.
+        texts = [text for message in chat.messages for text in {*map(str, message.values())}]
+        characters = sum(map(len, [*texts, str(chat.tools), str(chat.template_arguments)]))
         size = f"{characters:,} characters"
-        if characters <= _MAX_TOKEN_CHARS * context:
+        if characters <= _MAX_TOKEN_CHARS * context + _SPARE_CHARS:
             try:
                 prompt = self._asker.encode_chat(chat.messages, chat.tools, chat.template_arguments)
             except ConfigError as error:

@@ -24,6 +24,9 @@ from thinwire.app.data.message_parts import REASONING
 from thinwire.models.generate.messages import MAX_TOP_K
 
 _MAX_DEPTH = 100  # of a body, far below that at which a template would run out of stack
+#: The server answers nobody while it reads a request, which takes some microseconds for each value.
+_MAX_VALUES = 100_000
+_MAX_OBJECTS = 4096  # messages, tools, or calls of a message; templates may compare all pairs
 _MAX_STOPS = 16
 _MAX_STOP_CHARS = 256
 _MAX_QUOTED = 80  # characters of a name in an error
@@ -148,6 +151,8 @@ class _Fields:
 
     def take_objects(self, name: str) -> list[_Fields]:
         items = self.take(name, list) or []
+        if len(items) > _MAX_OBJECTS:
+            raise self.refuse(name, f"must have at most {_MAX_OBJECTS} items")
         return [self.open_object(f"{name}[{k}]", item) for k, item in enumerate(items)]
 
     def open_object(self, name: str, value: Any) -> _Fields:
@@ -169,16 +174,47 @@ class _Fields:
             yield from member.iter_unread()
 
 
+class _JsonLoader:
+    """Loads a body and the JSON in its strings, which share one limit on their values."""
+
+    def __init__(self) -> None:
+        self._values = 0
+
+    def load_object(self, text: bytes | str) -> dict[str, Any]:
+        """Return a JSON object that a template and a tokenizer can take. Raises ValueError."""
+        too_deep = ValueError(f"it is nested more than {_MAX_DEPTH} levels deep")
+        try:
+            document = json.loads(text)
+            json.dumps(document, ensure_ascii=False).encode()  # JSON can spell half a character.
+        except RecursionError:
+            raise too_deep from None
+        if not isinstance(document, dict):
+            raise ValueError("it has no braces around it")
+        level: list[Any] = [document]
+        for _ in range(_MAX_DEPTH):
+            self._values += sum(map(len, level))
+            if self._values > _MAX_VALUES:
+                raise ValueError(f"the request has more than {_MAX_VALUES:,} values")
+            values = (
+                x for item in level for x in (item.values() if isinstance(item, dict) else item)
+            )
+            level = [value for value in values if isinstance(value, dict | list)]
+            if not level:
+                return document
+        raise too_deep
+
+
 def parse_request(body: bytes) -> ChatRequest:
     """Return the request in a body. Raises ApiError."""
+    loader = _JsonLoader()
     try:
-        fields = _Fields(_load_object(body))
+        fields = _Fields(loader.load_object(body))
     except ValueError as error:
         raise ApiError(400, f"The body is not a valid JSON object: {error}.") from None
     for name, values in _FIXED_VALUES.items():
         if fields.take(name) not in (None, *values):
             raise refuse(name, f"is not supported, except as {json.dumps(values[0])}")
-    messages = [*map(_parse_message, fields.take_objects("messages"))]
+    messages = [_parse_message(message, loader) for message in fields.take_objects("messages")]
     if all(message["role"] == SYSTEM for message in messages):
         raise refuse("messages", "must have a message of the user")
     notes: list[str] = []
@@ -202,25 +238,6 @@ def parse_request(body: bytes) -> ChatRequest:
     )
     notes += [f"the field '{name}' is ignored" for name in dict.fromkeys(fields.iter_unread())]
     return request
-
-
-def _load_object(text: bytes | str) -> dict[str, Any]:
-    """Return a JSON object that a template and a tokenizer can take. Raises ValueError."""
-    too_deep = ValueError(f"it is nested more than {_MAX_DEPTH} levels deep")
-    try:
-        document = json.loads(text)
-        json.dumps(document, ensure_ascii=False).encode()  # JSON can spell half a character.
-    except RecursionError:
-        raise too_deep from None
-    if not isinstance(document, dict):
-        raise ValueError("it has no braces around it")
-    level: list[Any] = [document]
-    for _ in range(_MAX_DEPTH):
-        values = (x for item in level for x in (item.values() if isinstance(item, dict) else item))
-        level = [value for value in values if isinstance(value, dict | list)]
-    if level:
-        raise too_deep
-    return document
 
 
 def _parse_sampling(fields: _Fields) -> dict[str, Any]:
@@ -306,7 +323,7 @@ def _choose_tools(
     return tools, required
 
 
-def _parse_message(fields: _Fields) -> Message:
+def _parse_message(fields: _Fields, loader: _JsonLoader) -> Message:
     role = fields.take("role", str, is_required=True)
     if role not in _ROLES:
         raise fields.refuse("role", f"must be one of {', '.join(_ROLES)}")
@@ -320,7 +337,7 @@ def _parse_message(fields: _Fields) -> Message:
         text = fields.take(name, str)
         if text:  # A template knows one of the names for a thought.
             message |= dict.fromkeys(REASONING if name in REASONING else [name], text)
-    calls = [*map(_parse_call, fields.take_objects("tool_calls"))]
+    calls = [_parse_call(call, loader) for call in fields.take_objects("tool_calls")]
     if calls:
         message["tool_calls"] = calls
     return message
@@ -331,13 +348,13 @@ def _is_text_part(part: Any) -> bool:
     return is_text and isinstance(part.get("text"), str)
 
 
-def _parse_call(call: _Fields) -> dict[str, Any]:
+def _parse_call(call: _Fields, loader: _JsonLoader) -> dict[str, Any]:
     """Return an earlier call of a tool. Templates take its arguments as an object."""
     function = call.take_function()
     name = function.take("name", str, is_required=True)
     arguments = function.take("arguments", str, dict) or {}
     try:
-        arguments = _load_object(arguments) if isinstance(arguments, str) else arguments
+        arguments = loader.load_object(arguments) if isinstance(arguments, str) else arguments
     except ValueError as error:
         raise function.refuse("arguments", f"must be the JSON of an object: {error}") from None
     call.take("index")  # Clients keep it from a stream.
