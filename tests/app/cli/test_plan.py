@@ -178,7 +178,7 @@ def test_machines_are_read_from_a_file(tmp_path: Path) -> None:
         ('"100mbit"', '"100MB"', "host 1: up: '100MB' may be bits or bytes"),
         ("speed = 3", "speed = -3", "host 2: speed: -3 is no speed"),
         ('"cloud"]', '"clod"]', "link 1: no machine is called 'clod'; did you mean 'cloud'?"),
-        ("[[host]]", "[host]", "is no valid TOML"),
+        ("[[host]]", "[host]", "is not valid TOML"),
         ('latency = "2ms"', 'latency = "2"', "link 1: latency: '2' is no latency"),
     ],
 )
@@ -331,7 +331,7 @@ def test_a_machine_brings_all_its_devices_and_the_starter_comes_first() -> None:
     [
         ('[[host]]\nname = "a\\u001b[31m"\nrate = "1gbit"', "is no name of a machine"),
         ('[[host]]\nrate = "1gbit"\nmemory = "0"', "0 is too little to train in"),
-        ("a = " + "[" * 3000, "is no valid TOML"),
+        ("a = " + "[" * 3000, "is not valid TOML"),
         (
             '[[host]]\nname = "a"\n[[host]]\nname = "b"\n'
             + '[[link]]\nbetween = ["a", "b"]\nrate = "1mbit"\nlatency = "1ms"\n' * 2,

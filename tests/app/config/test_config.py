@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.app.train_line import read_arguments
+from thinwire.app.cli.data import parse_data_args
 from thinwire.app.config import by_name, config, quantities, spelling
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.quantities import get_latency, get_rate
@@ -197,6 +198,8 @@ BAD_FILES = [
     ('["a\\u001bb"]\nx = 1\n', "unknown section [a\\x1bb]"),
     (f"nproc = {'9' * 5000}\n", "is not valid TOML"),
     (f"nproc = {'[' * 5000}\n", "is not valid TOML"),
+    (f"device = 0x{'f' * 5000}\n", "too long a number"),
+    ("a" + ' . "a"' * 20 + " = 1\n", "nested too deep"),
 ]
 
 
@@ -209,6 +212,56 @@ def test_a_bad_file_is_one_line_that_names_it(tmp_path: Path, text: str, message
     assert message in str(caught.value)
     assert str(file) in str(caught.value)
     assert "\n" not in str(caught.value)
+
+
+def test_brackets_and_dots_in_strings_and_comments_are_no_nesting(tmp_path: Path) -> None:
+    text = "[{.a" * 20
+    file = tmp_path / "run.toml"
+    for quote in ('"', "'", '"""', "'''"):
+        file.write_text(f'# it\'s {text}\nlog = "\\"{text}"\nout = {quote}{text}{quote}\n')
+        assert read_arguments([str(file)]).out == text
+
+
+@pytest.mark.skipif(not Path("/dev/zero").exists(), reason="needs an endless file")
+def test_an_endless_file_is_refused() -> None:
+    with pytest.raises(ConfigError, match="/dev/zero: it is larger than 8 MiB"):
+        read_arguments(["/dev/zero"])
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("a: &a {x: 1, <<: *a}", "too many values"),
+        (
+            "a0: &a0 {x: 1}\n"
+            + "".join(f"a{k + 1}: &a{k + 1} {{<<: [*a{k}, *a{k}]}}\n" for k in range(15)),
+            "too many values",
+        ),
+        ("a: " + "[" * 20, "nested too deep"),
+        ("a: " + "1:" * 600 + "1", "too long a number"),
+        ("a: !!bool x", "is not valid YAML"),
+    ],
+    ids=["cycle", "doubling", "depth", "number", "tag"],
+)
+def test_oversized_or_odd_yaml_is_refused(tmp_path: Path, text: str, message: str) -> None:
+    file = tmp_path / "RUN.YAML"
+    file.write_text(text)
+    with pytest.raises(ConfigError, match=message):
+        read_arguments([str(file)])
+
+
+@pytest.mark.parametrize(
+    "name", ["lora.rank", "train.batch", "model.context", "model.layers", "pipeline.microbatches"]
+)
+def test_a_huge_size_is_refused_as_it_is_read(name: str) -> None:
+    with pytest.raises(ConfigError, match=f"{name} is 1000000000; it must be at most"):
+        read_arguments([f"--{name}=1000000000"])
+
+
+def test_data_takes_a_file_with_a_capital_ending_for_settings(tmp_path: Path) -> None:
+    file = tmp_path / "RUN.TOML"
+    file.write_text('data.path = "chats.jsonl"')
+    assert parse_data_args([str(file)]).data.path == "chats.jsonl"
 
 
 def test_a_file_that_is_not_text_is_refused(tmp_path: Path) -> None:
@@ -238,10 +291,10 @@ BAD_COMBINATIONS = [
     (["--train.seed", "9" * 4000], "train.seed is a number of 4000 digits; it must be at most"),
     (["--threads", "0"], "threads is 0; it must be at least 1"),
     (["--threads", "2000"], "threads is 2000; it must be at most 1024"),
-    (["--model.dim", "4000000"], "model.dim 4000000, model.context 128 and train.batch 16 need"),
-    (["--model.layers", "1000000000"], "but this machine has"),
-    (["--model.context", "100000000000"], "but this machine has"),
-    (["--train.batch", "10000000000"], "but this machine has"),
+    (["--model.dim=65536", "--model.layers=4096"], "model.context 128 and train.batch 16 need"),
+    (["--model.context=16000000", "--train.batch=65536"], "but this machine has"),
+    (["--train.accumulate=5000"], "train.accumulate × train.batch must be at most 65536"),
+    (["--parallel.data=1024", "--parallel.pipeline=2"], "a machine starts at most 1024"),
     (["--link.latency", "soon"], "link.latency: 'soon'"),
     (["--model.dim", "130"], "model.dim 130 is not a multiple of model.heads 4"),
     (

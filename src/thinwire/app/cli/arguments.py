@@ -170,8 +170,9 @@ def merge_settings(settings: dict[str, Any], overrides: Mapping[str, Any]) -> Gi
         settings.pop("data.raise_pixels", None)
     if overrides.keys() & {"model.path", "model.revision", "lora.adapter"}:
         settings.pop("model.commit", None)
-    values = pin_commit(adapter_config.complete_settings({**settings, **overrides}))
-    return Given(chat_setup.complete_settings(values), typed=[*overrides])
+    values = adapter_config.complete_settings({**settings, **overrides})
+    by_name.check_bounds(values)  # Some commands read data or build a model before they resolve.
+    return Given(chat_setup.complete_settings(pin_commit(values)), typed=[*overrides])
 
 
 def settings_by_name() -> dict[str, Setting]:

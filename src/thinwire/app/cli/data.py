@@ -100,7 +100,7 @@ def _parse(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], dict[s
 def parse_data_args(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire data``: a path to data, or a settings file with one."""
     path, values, _ = _parse(arguments)
-    if path is not None and Path(path).suffix not in (".toml", *foreign.SUFFIXES):
+    if path is not None and not path.lower().endswith((".toml", *foreign.SUFFIXES)):
         values = {"data.path": path, **values}
         path = None
     return compose(load_settings(path, values))

@@ -62,7 +62,7 @@ def _is_matched_beside_runs(path: Path, operands: Sequence[str]) -> bool:
     """Return whether a path is named only because ``runs/*`` names all that its folder has."""
     siblings = {*path.parent.glob("[!.]*")}
     has_all = siblings <= {*map(Path, operands)} and any(map(_is_run, siblings))
-    return has_all and path in siblings and path.suffix not in _TABLES
+    return has_all and path in siblings and path.suffix.lower() not in _TABLES
 
 
 def _drop_unscorable(runs: Sequence[Path]) -> list[Path]:

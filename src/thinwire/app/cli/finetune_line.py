@@ -7,7 +7,6 @@ import dataclasses
 import datetime
 import os
 import re
-import tomllib
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from thinwire.app.config import foreign
 from thinwire.app.config.choices import RANK, Recipe, compose
 from thinwire.app.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.app.config.given import Given
+from thinwire.app.config.spelling import read_tables
 from thinwire.app.data import files
 from thinwire.app.launch import preflight
 from thinwire.app.launch.local import processes
@@ -51,7 +51,7 @@ def is_settings_file(word: str) -> bool:
         if path.stat().st_size < _MAX_SETTINGS_BYTES:
             # Data may happen to be TOML too, such as lines of "x = 1".
             known = {name.partition(".")[0] for name in settings_by_name()}
-            return not known.isdisjoint(tomllib.loads(path.read_text()))
+            return not known.isdisjoint(read_tables(path))
     return False
 
 

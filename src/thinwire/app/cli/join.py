@@ -29,7 +29,7 @@ from thinwire.app.launch.pairing.options import (
     Limits,
     Options,
 )
-from thinwire.app.planning.resolve import consistency, device
+from thinwire.app.planning.resolve import device
 from thinwire.network.tls.key import KEY_VARIABLE, Key
 from thinwire.utils import confinement, foreign_code, installation
 from thinwire.utils.config_folder import find_config_folder
@@ -63,7 +63,7 @@ def join(arguments: Sequence[str]) -> int:
     point = parse(options.host, "join", may_be_here=True)
     early = by_name.build({name: values[name] for name in _EARLY_SETTINGS if name in values})
     get_ports(early.link)
-    consistency.check_bounds(early)
+    by_name.check_bounds(by_name.to_values(early))
     if options.stay:
         return _stay(options, point, texts)
     point.look_up("join")  # which refuses a name that is not known

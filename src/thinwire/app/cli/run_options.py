@@ -78,6 +78,6 @@ def parse_count(text: str | None, noun: str = "samples", example: int = SAMPLES)
     """Return the value of an option that counts something, or 0 if it was not given."""
     if text is None:
         return 0
-    if not text.isascii() or not text.isdecimal() or not 1 <= int(text) < 2**40:
+    if not text.isascii() or not text.isdecimal() or not 1 <= float(text) < 2**40:
         raise ConfigError(f"'{text}' is no number of {noun}; write {example}")
     return int(text)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 import types
 import typing
 from collections.abc import Iterator, Mapping
@@ -22,8 +23,9 @@ from thinwire.app.config.config import (
     Config,
     ModelConfig,
     PlanConfig,
+    shorten,
 )
-from thinwire.app.config.field import Bounds, PathKind, Role
+from thinwire.app.config.field import BATCH_SIZE, Bounds, PathKind, Role
 from thinwire.app.config.given import Given
 from thinwire.app.config.model_kind import detect_kind, get_model_source
 from thinwire.app.config.traffic import TRAFFIC, unify_names
@@ -148,6 +150,19 @@ def to_values(config: Config) -> dict[str, Any]:
     return values
 
 
+def check_bounds(values: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a number among settings by name is outside the range of its setting."""
+    for entry in iter_settings():
+        value = values.get(entry.name)
+        if isinstance(value, bool) or not isinstance(value, int | float):
+            continue
+        if isinstance(value, float) and not math.isfinite(value):
+            raise ConfigError(f"{entry.name} is {value}; write a finite number")
+        fault = entry.bounds.find_fault(value)
+        if fault:
+            raise ConfigError(f"{entry.name} is {shorten(value)}; it must be {fault}")
+
+
 def list_stored_settings(config: Config) -> list[Setting]:
     """Return the settings to store. A number of micro-batches would replace their size."""
     entries = [x for x in _collect_settings() if not x.is_fact or x.get_value(config) is not None]
@@ -241,6 +256,8 @@ def _apply_accumulation(config: Config) -> Config:
     The micro-batches take the same memory, and the pipeline has no bubble between two batches.
     """
     times = config.train.accumulate
+    if times * config.train.batch > BATCH_SIZE.most:
+        raise ConfigError(f"train.accumulate × train.batch must be at most {BATCH_SIZE.most}")
     train = dataclasses.replace(config.train, batch=times * config.train.batch, accumulate=1)
     rows = max(1, train.batch // max(1, config.parallel.data))
     parts = min(times * config.pipeline.microbatches, rows)

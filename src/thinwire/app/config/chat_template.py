@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.spelling import read_text
 from thinwire.utils import confinement
 
-_LARGEST = 1 << 22  # bytes; a tokenizer_config.json with all its added tokens has up to 1 MB
+_MAX_CHARS = 200_000  # Models have up to a tenth, and Jinja compiles a megabyte for a minute.
 #: What transformers' ``apply_chat_template`` takes for itself, and the words of Jinja's syntax.
 _RESERVED = re.compile(
     r"self|messages|conversations?|tools|chat_template|add_generation_prompt|continue_final_message"
@@ -36,9 +37,11 @@ def inline_template(config: Config) -> Config:
 
 def read(value: str) -> str:
     """Return the template that a value of the setting stands for. Raises ConfigError."""
-    return (
-        value if _is_jinja(value) else read_file(Path(value).expanduser(), "--data.chat-template")
-    )
+    option = "--data.chat-template"
+    template = value if _is_jinja(value) else read_file(Path(value).expanduser(), option)
+    if len(template) > _MAX_CHARS:
+        raise ConfigError(f"{option}: the template has more than {_MAX_CHARS:,} characters")
+    return template
 
 
 def parse_arguments(value: str | None) -> dict[str, Any]:
@@ -108,11 +111,7 @@ def _read_text(path: Path, option: str) -> str:
     try:
         if not path.is_file():
             raise ConfigError(f"{option}: there is no file '{path}' with a Jinja template")
-        if path.stat().st_size > _LARGEST:
-            raise ConfigError(f"{option}: {path} is too large for a chat template")
-        content = path.read_bytes()
-        is_wide = content[:2] in (b"\xff\xfe", b"\xfe\xff")  # as PowerShell writes it
-        return content.decode("utf-16" if is_wide else "utf-8-sig").replace("\r\n", "\n")
+        return read_text(path)
     except OSError as error:
         raise ConfigError(f"{option}: can't read {path}: {error.strerror}") from None
     except UnicodeDecodeError:

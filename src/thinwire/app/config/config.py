@@ -20,7 +20,7 @@ from thinwire.app.config.checkpoint import STEPS_AT_RISK as STEPS_AT_RISK
 from thinwire.app.config.checkpoint import CheckpointConfig as CheckpointConfig
 from thinwire.app.config.data import WHOLE as WHOLE
 from thinwire.app.config.data import DataConfig as DataConfig
-from thinwire.app.config.field import PROCESSES, Bounds, PathKind, Role
+from thinwire.app.config.field import BATCH_SIZE, PROCESSES, Bounds, PathKind, Role
 from thinwire.app.config.field import setting as setting
 from thinwire.app.config.given import Given
 from thinwire.app.config.kinds import CAUSAL as CAUSAL
@@ -281,7 +281,7 @@ class Config:
             return [(share, self.num_microbatches(k)) for k, share in enumerate(self.shares)]
         if re.fullmatch(r"([1-9]\d{0,8}:[1-9]\d{0,8}(,|$))+", text, re.ASCII):
             numbers = parse_counts(text.replace(":", ","), "parallel.sampling")
-            if sum(numbers[::2]) == self.train.batch:
+            if sum(numbers[::2]) == self.train.batch and max(numbers) <= BATCH_SIZE.most:
                 return [*zip(numbers[::2], numbers[1::2], strict=True)]
         raise ConfigError(
             f"--parallel.sampling {text}: write shares with their micro-batches, such as 5:2,3:2, "

@@ -62,6 +62,10 @@ class Bounds(NamedTuple):
 _INT64 = 2**63 - 1
 COUNT, NOT_NEGATIVE, POSITIVE = Bounds(1), Bounds(0), Bounds(0, excludes=(0,))
 FRACTION, PROCESSES, SECONDS = Bounds(0, 1, (1,)), Bounds(1, 1024), Bounds(0, 86400, (0,))
+#: These numbers size memory or work. Their limits are far above real runs, and catch a typo.
+LAYER_COUNT = Bounds(1, 4096)  # also of stages and fragments, which consist of layers
+LORA_RANK = Bounds(1, 4096)
+BATCH_SIZE = Bounds(1, 1 << 16)  # also for numbers of micro-batches, of which each has a sample
 
 
 def setting(

@@ -5,7 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from thinwire.app.config.field import FRACTION, NOT_NEGATIVE, POSITIVE, PathKind, Role, setting
+from thinwire.app.config.field import (
+    FRACTION,
+    LAYER_COUNT,
+    LORA_RANK,
+    POSITIVE,
+    Bounds,
+    PathKind,
+    Role,
+    setting,
+)
 from thinwire.app.config.kinds import CAUSAL, KINDS, LANGUAGE, PRETRAINED, TEXTS, VISION
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.weight_formats import FORMATS
@@ -39,12 +48,16 @@ class ModelConfig:
         role=Role.RECIPE,
     )
     layers: int = setting(
-        4, "The number of transformer blocks in all stages together", tasks=(LANGUAGE,)
+        4,
+        "The number of transformer blocks in all stages together",
+        tasks=(LANGUAGE,),
+        bounds=LAYER_COUNT,
     )
     dim: int = setting(
         128,
         "The hidden size, which is also the width of the activations that cross a link",
         tasks=(LANGUAGE,),
+        bounds=Bounds(1, 1 << 16),
     )
     heads: int = setting(
         4, "The number of attention heads, which must divide model.dim", tasks=(LANGUAGE,)
@@ -55,7 +68,7 @@ class ModelConfig:
         "limit, or 8,192 if it has none, but at most 1,024 with packing",
         tasks=(LANGUAGE, *TEXTS),
         otherwise=dict.fromkeys(TEXTS, 0),
-        bounds=NOT_NEGATIVE,
+        bounds=Bounds(0, 1 << 24),
         role=Role.RECIPE,
     )
     tied: bool = setting(False, "Tie the token embedding to the output head", tasks=(LANGUAGE,))
@@ -127,6 +140,7 @@ class LoraConfig:
         None,
         "Train LoRA adapters of this rank and freeze the other weights. Default: full fine-tuning",
         tasks=PRETRAINED,
+        bounds=LORA_RANK,
         role=Role.RECIPE,
     )
     alpha: float = setting(

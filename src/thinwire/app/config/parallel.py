@@ -6,7 +6,9 @@ import dataclasses
 from dataclasses import dataclass
 
 from thinwire.app.config.field import (
+    BATCH_SIZE,
     FRACTION,
+    LAYER_COUNT,
     NOT_NEGATIVE,
     POSITIVE,
     PROCESSES,
@@ -85,6 +87,7 @@ class ParallelConfig:
         1,
         "The number of fragments of the model that are exchanged in turn, as in Streaming DiLoCo. "
         "Needs sync_every",
+        bounds=LAYER_COUNT,
         role=Role.LOCAL_STEPS,
     )
     sync_seconds: float | str | None = setting(
@@ -152,7 +155,10 @@ class PipelineConfig:
         role=Role.SCHEDULE,
     )
     stages: int | None = setting(
-        None, "The number of pipeline stages. Default: nproc × stages_per_rank", role=Role.STAGES
+        None,
+        "The number of pipeline stages. Default: nproc × stages_per_rank",
+        bounds=LAYER_COUNT,
+        role=Role.STAGES,
     )
     cuts: str | None = setting(
         None,
@@ -163,15 +169,19 @@ class PipelineConfig:
     stages_per_rank: int | None = setting(
         None,
         "The number of stages in each process. Default: 1, or 2 with ZBV and V1F1B",
+        bounds=LAYER_COUNT,
         role=Role.STAGES,
     )
     microbatches: int = setting(
         8,
         "The number of micro-batches in a step. Unless it is given, a small batch gets fewer, and "
         "a pretrained text model gets as many as pipeline.microbatch_tokens makes",
+        bounds=BATCH_SIZE,
         role=Role.MEMORY,
     )
-    window: int = setting(8, "The number of receives that are posted ahead on each link")
+    window: int = setting(
+        8, "The number of receives that are posted ahead on each link", bounds=BATCH_SIZE
+    )
     deadline: float = setting(
         60.0, "The timeout of a link, in seconds without a message", bounds=SECONDS
     )
@@ -192,12 +202,14 @@ class PipelineConfig:
         None,
         "The depth of Ahead1F1B: how many forward passes a stage runs ahead for each later stage. "
         "Default: chosen by bandwidth, compute time and memory",
+        bounds=BATCH_SIZE,
         role=Role.SCHEDULE,
     )
     first_ahead: int | None = setting(
         None,
         "The depth with which Ahead1F1B begins, until real steps suggest another. Default: 2, or "
         "that of the arrangement",
+        bounds=BATCH_SIZE,
         role=Role.SCHEDULE,
     )
     coding: str = setting(

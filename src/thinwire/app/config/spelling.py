@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import errno
+import itertools
 import json
 import math
 import re
@@ -44,14 +46,28 @@ _TIMES = (
     "pipeline.pause_limit",
     "parallel.sync_seconds",
 )
+_MAX_BYTES = 8 << 20  # A run's settings include its chat template and the names of all its files.
+_MAX_SYNTAX = 200_000  # characters outside of strings; a parser takes up to 500 bytes for each
+MAX_DEPTH = 16
+MAX_DIGITS = 1000  # Python can't print a number with more than 4,300.
+#: TOML's strings, comments and blanks. An unclosed string matches too, which keeps this linear.
+_NO_SYNTAX = re.compile(
+    r'"""(?:[^"\\]++|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]++|\\.)*+"?'
+    r"|'''(?:[^']++|'(?!''))*+'{0,5}|'[^'\n]*+'?|#[^\n]*+|[ \t]++",
+    re.DOTALL,
+)
+_DEPTH_STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
 
 
 def read_text(path: Path) -> str:
-    """The text of a TOML file: UTF-8, or what editors on Windows mark as UTF-16.
+    """The text of a file of settings: UTF-8, or what editors on Windows mark as UTF-16.
 
-    Raises OSError, and ValueError where it is neither.
+    Raises OSError, also for too large a file, and UnicodeDecodeError.
     """
-    content = path.read_bytes()
+    with path.open("rb") as file:
+        content = file.read(_MAX_BYTES + 1)  # A pipe or a device tells no size, and may not end.
+    if len(content) > _MAX_BYTES:
+        raise OSError(errno.EFBIG, f"it is larger than {_MAX_BYTES >> 20} MiB")
     is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     text = content.decode("utf-16" if is_wide else "utf-8-sig")
     return text.replace("\r\n", "\n").replace("\r", "\n")
@@ -82,13 +98,25 @@ def _describe_invisible(text: str, error: ValueError) -> str:
     return f"; there is a {unicodedata.name(character, 'control character').lower()}, retype it"
 
 
+def _check_toml_size(text: str) -> None:
+    """Raise ValueError for TOML that would exhaust the memory or the stack of its readers."""
+    syntax = _NO_SYNTAX.sub("", text)
+    if len(syntax) > _MAX_SYNTAX:
+        raise ValueError("it has too many keys and values")
+    depths = itertools.accumulate(_DEPTH_STEPS.get(character, 0) for character in syntax)
+    # tomllib's memory grows with the square of a key's dots.
+    if max(depths, default=0) > MAX_DEPTH or re.search(rf"(\.[\w-]*+){{{MAX_DEPTH}}}", syntax):
+        raise ValueError("it is nested too deep")
+    if re.search(rf"\b\w{{{MAX_DIGITS}}}", syntax):
+        raise ValueError("it has too long a number or name")
+
+
 def parse_toml(text: str, path: Path) -> dict[str, Any]:
     """Return the tables of TOML text; errors say that it is in ``path``."""
     try:
+        _check_toml_size(text)
         return tomllib.loads(text)
-    except RecursionError:
-        raise ConfigError(f"{path} is not valid TOML: it is nested too deep") from None
-    except ValueError as error:  # TOMLDecodeError, and a number of thousands of digits
+    except ValueError as error:
         raise ConfigError(
             f"{path} is not valid TOML: {one_line(error)}{_describe_invisible(text, error)}"
         ) from None

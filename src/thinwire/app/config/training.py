@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from thinwire.app.config.field import FRACTION, NOT_NEGATIVE, POSITIVE, Bounds, Role, setting
+from thinwire.app.config.field import (
+    BATCH_SIZE,
+    FRACTION,
+    NOT_NEGATIVE,
+    POSITIVE,
+    Bounds,
+    Role,
+    setting,
+)
 from thinwire.app.config.kinds import (
     CAUSAL,
     CLASSIFIER,
@@ -33,6 +41,7 @@ class TrainConfig:
         16,
         "The batch size: the samples of one step in all replicas together",
         otherwise={VISION: 128},
+        bounds=BATCH_SIZE,
         role=Role.RECIPE,
     )
     shuffle: str = setting(
@@ -124,6 +133,7 @@ class TrainConfig:
     accumulate: int = setting(
         1,
         "Gradient accumulation steps; this multiplies train.batch and pipeline.microbatches",
+        bounds=BATCH_SIZE,
         role=Role.RECIPE,
     )
     warmup_steps: int | None = setting(

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import QUANTIZED, ConfigError, LoraConfig
+from thinwire.app.config.field import LORA_RANK
 from thinwire.app.config.model_kind import get_model_source, read_model_file, read_model_json
 from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.runs import run_exports
@@ -122,6 +123,10 @@ def parse_layout(text: str) -> dict[str, Any]:
         entries = None
     if not isinstance(entries, dict) or not entries.keys() <= {*_LAYOUT}:
         raise ConfigError(f"--lora.layout: write a JSON object with some of {', '.join(_LAYOUT)}")
+    ranks = entries.get("rank_pattern")
+    for rank in ranks.values() if isinstance(ranks, dict) else ():
+        if type(rank) is not int or LORA_RANK.find_fault(rank):
+            raise ConfigError(f"--lora.layout: rank_pattern takes ranks from 1 to {LORA_RANK.most}")
     return entries
 
 

@@ -124,7 +124,8 @@ WRONG = {
     "seeds = 0\n[[plan]]\nforward = 'int4'": "seeds = 0: a whole number from 1 to 100",
     "[settings]\ntrain.epoch = 1\n[[plan]]\nforward = 'int4'": "unknown setting 'train.epoch'",
     "learning_rates = ['x']\n[[plan]]\nforward = 'int4'": "numbers above 0",
-    "[": "is no valid TOML",
+    "[": "is not valid TOML",
+    "a" + ".a" * 20 + " = 1": "nested too deep",
     "rates = ['fast']\n[[plan]]\nforward = 'int4'": "rates: 'fast' is no link rate",
     "rates = ['none']\n[[plan]]\nforward = 'int4'": "rates: 'none' is not a rate",
     "deviations = 'x'\n[[plan]]\nforward = 'int4'": "is not a list of strings",
@@ -140,7 +141,7 @@ def test_what_makes_no_sense_is_one_line(text: str, tmp_path: Path) -> None:
 
 
 def test_a_file_that_is_not_there(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="can't read the study"):
+    with pytest.raises(ConfigError, match="can't read the config file"):
         read(tmp_path / "none.toml")
 
 

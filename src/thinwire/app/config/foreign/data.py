@@ -270,7 +270,8 @@ def _convert_template(file: Section, entries: list[Section]) -> None:
     common = _take_template(file)
     chosen = [_take_template(entry) or common for entry in entries] or [common]
     for name, template in dict.fromkeys(filter(None, chosen)):
-        is_jinja = template.endswith((".jinja", ".j2")) or "{%" in template or "{{" in template
+        is_file = template.lower().endswith((".jinja", ".j2"))
+        is_jinja = is_file or "{%" in template or "{{" in template
         if template == "tokenizer_default":
             continue
         if template.startswith("tokenizer_default_fallback_"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
@@ -14,6 +15,7 @@ from thinwire.app.config.foreign import notes
 from thinwire.utils.console.words import one_line
 
 _MOST_BYTES = 1 << 20
+_VALUE_BYTES = 50  # Each value counts as so many beside its text, since PyYAML is slow.
 _MOST_ITEMS = 1000
 _LARGEST = 2**63
 
@@ -25,18 +27,48 @@ def read(path: Path) -> dict[str, Any]:
     except ImportError:
         raise ConfigError(f"{path} needs PyYAML; pip install 'thinwire[models]'") from None
     try:
-        if path.stat().st_size > _MOST_BYTES:
-            raise ValueError("it is larger than 1 MB")
-        content = yaml.safe_load(spelling.read_text(path))
+        text = spelling.read_text(path)
+        _check_size(text)
+        content = yaml.safe_load(text)
     except OSError as error:
         raise ConfigError(f"can't read the config file {path}: {error.strerror}") from None
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
+    except Exception as error:  # noqa: BLE001  PyYAML raises any kind for a value such as !!bool x.
         raise ConfigError(f"{path} is not valid YAML: {one_line(error)[:300]}") from None
     if not isinstance(content, dict):
         raise ConfigError(f"{path} has no settings, as base_model: NAME")
     if content.get("max_length", 0) is None:  # as long as the model takes
         content["max_length"] = 0
     return _drop_empty(content)
+
+
+def _check_size(text: str) -> None:
+    """Raise ValueError for YAML that is too large once each alias is replaced by its value."""
+    import yaml
+
+    if len(text) > _MOST_BYTES:
+        raise ValueError("it is larger than 1 MB")
+    size = 0
+    anchor_sizes: dict[str | None, int] = {}
+    starts = []  # the anchor of each open list or mapping, and the size before it
+    for event in yaml.parse(text, yaml.SafeLoader):
+        size += _VALUE_BYTES
+        if isinstance(event, yaml.AliasEvent):
+            size += anchor_sizes.get(event.anchor, 0)
+        elif isinstance(event, yaml.ScalarEvent):
+            size += len(event.value)
+            anchor_sizes[event.anchor] = len(event.value)
+            if re.match(rf"[-+]?\d[\w:]{{{spelling.MAX_DIGITS}}}", event.value):
+                raise ValueError("it has too long a number")
+        elif isinstance(event, yaml.CollectionStartEvent):
+            starts.append((event.anchor, size))
+            anchor_sizes[event.anchor] = _MOST_BYTES  # A value that contains itself is endless.
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, start = starts.pop()
+            anchor_sizes[anchor] = size - start
+        if len(starts) > spelling.MAX_DEPTH:
+            raise ValueError("it is nested too deep")
+        if size > _MOST_BYTES:
+            raise ValueError("it has too many values, counting those of its aliases")
 
 
 def _drop_empty(mapping: dict[Any, Any]) -> dict[str, Any]:

@@ -6,15 +6,15 @@ from __future__ import annotations
 import itertools
 import json
 import math
-import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import Config
+from thinwire.app.config.field import PROCESSES
 from thinwire.app.config.quantities import get_latency, get_rate, parse_size
-from thinwire.app.config.spelling import read_text
+from thinwire.app.config.spelling import parse_toml, read_text
 from thinwire.app.planning.arithmetic import Arithmetic
 from thinwire.app.planning.arrange.nearness import estimate_untimed_routes
 from thinwire.app.planning.estimate.work import BlockTiming
@@ -149,18 +149,16 @@ def read_links_file(path: Path) -> tuple[Sites, dict[str, Any] | None]:
         raise ConfigError(f"--links: can't read {path}: {reason}") from None
     if text.lstrip().startswith("{"):
         try:
-            document = add_pings(json.loads(text))
+            document = json.loads(text)
+            if len(document["ranks"]) > PROCESSES.most:  # Each pair of them gets a route.
+                raise ValueError(f"it has more than {PROCESSES.most} ranks")
+            document = add_pings(document)
             return from_measurements(document), document
         except (ArithmeticError, LookupError, TypeError, ValueError, RecursionError) as error:
             raise ConfigError(
                 f"--links: {path} is not the output of thinwire doctor --json: {one_line(error)}"
             ) from None
-    try:
-        return _from_toml(tomllib.loads(text), path), None
-    except ConfigError:
-        raise
-    except (ValueError, RecursionError) as error:  # includes TOMLDecodeError
-        raise ConfigError(f"--links: {path} is no valid TOML: {one_line(error)}") from None
+    return _from_toml(parse_toml(text, path), path), None
 
 
 def from_measurements(document: Mapping[str, Any]) -> Sites:

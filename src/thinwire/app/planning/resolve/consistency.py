@@ -6,12 +6,11 @@ Every mistake raises a ``ConfigError`` of one line, which says what is wrong and
 from __future__ import annotations
 
 import dataclasses
-import math
 import os
 from pathlib import Path
 
 from thinwire.app.config import address, chat_template
-from thinwire.app.config.by_name import DPO_SETTINGS, iter_settings
+from thinwire.app.config.by_name import DPO_SETTINGS, check_bounds, iter_settings, to_values
 from thinwire.app.config.config import (
     BY_MODEL,
     KINDS,
@@ -24,6 +23,7 @@ from thinwire.app.config.config import (
     parse_counts,
     shorten,
 )
+from thinwire.app.config.field import PROCESSES
 from thinwire.app.config.plans import read_edges
 from thinwire.app.config.quantities import get_latency, get_min_bytes, get_rate, parse_size
 from thinwire.app.planning.resolve import device, replication
@@ -81,7 +81,7 @@ def complete_layout(config: Config, world_size: int | None = None) -> Config:
 
     It reads no file and imports no torch, so it can be tried many times. Raises ConfigError.
     """
-    check_bounds(config)
+    check_bounds(to_values(config))
     task = task_of(config)
     config = _fill_in_machines(_expand_inprocess(config), world_size)
     config = _fill_in_schedule(_fill_in_stages(config, world_size, task), config.pipeline, task)
@@ -113,6 +113,11 @@ def _fill_in_stages(config: Config, world_size: int | None, task: Task) -> Confi
         default_ranks = max(1, cut_stages // per_rank)
     ranks = _ranks_per_replica(config, world_size, 1 if in_memory else default_ranks)
     processes = ranks * config.pipelines
+    if world_size is None and config.nprocs is None and processes > machines * PROCESSES.most:
+        raise ConfigError(
+            f"parallel.data × parallel.tensor × parallel.pipeline is {processes} processes, but a "
+            f"machine starts at most {PROCESSES.most}"
+        )
     if processes % machines and config.nprocs is None:
         raise ConfigError(
             f"{counted(processes, 'process')} can't be shared by {machines} machines alike; set "
@@ -198,21 +203,8 @@ def _ranks_per_replica(config: Config, world_size: int | None, default: int) -> 
     )
 
 
-def check_bounds(config: Config) -> None:
-    """Raise ConfigError if a number is outside the range of its setting."""
-    for entry in iter_settings():
-        value = entry.get_value(config)
-        if isinstance(value, bool) or not isinstance(value, int | float):
-            continue
-        if isinstance(value, float) and not math.isfinite(value):
-            raise ConfigError(f"{entry.name} is {value}; write a finite number")
-        fault = entry.bounds.find_fault(value)
-        if fault:
-            raise ConfigError(f"{entry.name} is {shorten(value)}; it must be {fault}")
-
-
 def _check_numeric_settings(config: Config, task: Task) -> None:
-    check_bounds(config)
+    check_bounds(to_values(config))
     if config.data.validation_path is not None and KINDS[config.model.kind] == LANGUAGE:
         raise ConfigError(
             f"data.validation is {config.data.validation}; with model.kind {config.model.kind} it "

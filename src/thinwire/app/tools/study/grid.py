@@ -30,19 +30,17 @@ import hashlib
 import itertools
 import json
 import os
-import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.app.config import by_name, config, plugins
 from thinwire.app.config.field import PathKind
-from thinwire.app.config.spelling import convert_values, from_text, read_text
+from thinwire.app.config.spelling import convert_values, from_text, read_tables
 from thinwire.app.data import files as data_files
 from thinwire.app.data import hub
 from thinwire.app.runs import held_out, kept_data
 from thinwire.utils.console.errors import ConfigError, blame
-from thinwire.utils.console.words import one_line
 from thinwire.utils.digest_cache import CachedDigest
 from thinwire.utils.errors import DataError
 from thinwire.utils.spec import nearest
@@ -231,7 +229,11 @@ def read(
     entries = document.get("plan")
     if not (isinstance(entries, list) and entries and all(isinstance(e, dict) for e in entries)):
         raise ConfigError(f"{path}: a study needs plans, each under [[plan]]")
-    plans = [plan for entry in entries for plan in _plans(entry, seeds, path)]
+    # A few short lists have billions of combinations.
+    combinations = (plan for entry in entries for plan in _plans(entry, seeds, path))
+    plans = [*itertools.islice(combinations, _MOST_CASES + 1)]
+    if len(plans) > _MOST_CASES:
+        raise ConfigError(f"{path}: too many plans; the maximum is {_MOST_CASES:,} runs")
     plans += [_parse_plan(text) for text in added]
     names = [plan.name for plan in plans]
     if (duplicate := next((name for name in names if names.count(name) > 1), None)) is not None:
@@ -318,12 +320,7 @@ def _check_rate(text: str, path: Path) -> None:
 
 
 def _document(path: Path) -> dict[str, Any]:
-    try:
-        document = tomllib.loads(read_text(path))
-    except OSError as error:
-        raise ConfigError(f"can't read the study {path}: {error.strerror}") from None
-    except (ValueError, RecursionError) as error:  # UnicodeDecodeError among them
-        raise ConfigError(f"{path} is no valid TOML: {one_line(error)}") from None
+    document = read_tables(path)
     for key in document:
         if key not in _KEYS:
             raise ConfigError(f"{path}: unknown key '{key}'{nearest(key, _KEYS)}")

@@ -161,7 +161,7 @@ def read_options(arguments: Sequence[str]) -> Options:
     """Parse the arguments of ``thinwire study``; raises ConfigError."""
     options = _parser().read(arguments)
     path = Path(options.grid)
-    if not path.is_file() and path.suffix != ".toml":  # a folder may have a study's name
+    if not path.is_file() and path.suffix.lower() != ".toml":  # a folder may have a study's name
         path = BUILT_IN_GRIDS / f"{options.grid}.toml"
     if not path.is_file():
         raise ConfigError(f"there is no study {options.grid}; built-in ones: {_list_built_in()}")
