@@ -54,8 +54,8 @@ _MESSAGE = re.compile(r"""\{["'](role|from)["']: ["'](assistant|gpt)["']""")
 _ANY_MESSAGE = re.compile(
     r"""\s*\{\s*["'](role|from)["']\s*:\s*["'](system|user|assistant|tool|human|gpt)["']"""
 )
-#: The JSON of a message, of a list of them, or of an object with such a list. RE2 reads this too.
-WRITTEN_MESSAGES = re.compile(
+#: The JSON of a message, of a list of them, or of an object with such a list.
+_WRITTEN_MESSAGES = re.compile(
     r"""^\s*(\{\s*["'](messages|conversations?)["']\s*:\s*)?\[?\s*"""
     r"""\{\s*["'](role|from|content|value)["']\s*:"""
 )
@@ -85,6 +85,9 @@ def read(value: Any, side: str | None = None) -> list[Message]:
     ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
     ``side`` is ``USER`` if the messages are only a prompt, and ``ASSISTANT`` for an answer.
     """
+    # Large files have millions of plain messages, which need none of the checks below.
+    if type(value) is list and value and all(plain := [*map(_read_plain, value)]):
+        return plain
     value = _split_printed_texts(value)
     value = parse_literal(value) if isinstance(value, str) else value
     if isinstance(value, Mapping):
@@ -115,6 +118,17 @@ def read(value: Any, side: str | None = None) -> list[Message]:
         roles = _choose_roles(map(_get_speaker, entries), side)
         messages = [m | {"role": roles.get(_fold_role(m["role"]), m["role"])} for m in messages]
     return _merge_calls(messages)
+
+
+def _read_plain(entry: Any) -> Message:
+    """Return a message that has only a common role and a text; for any other, nothing."""
+    if type(entry) is not dict or len(entry) != 2:
+        return {}
+    name = entry.get("role", entry.get("from"))
+    text = entry.get("content", entry.get("value"))
+    if name not in (USER, ASSISTANT, SYSTEM, "human", "gpt") or type(text) is not str:
+        return {}
+    return {"role": _ROLES[name], "content": text}
 
 
 def _choose_roles(speakers: Iterable[str], side: str | None) -> dict[str, str]:
@@ -303,7 +317,7 @@ def parse_messages(value: Any, is_answer: bool) -> Any:
 
 def looks_like_messages(text: str) -> bool:
     """Return whether a text is meant as the JSON of messages, even if it is damaged."""
-    if not WRITTEN_MESSAGES.match(text):
+    if not _WRITTEN_MESSAGES.match(text):
         return False
     keys = {*re.findall(r"""["'](\w+)["']\s*:""", text)}
     return (

@@ -130,13 +130,6 @@ class StoredRecords(Sequence[Record]):
         self._labels = [names.get(label, label) for label in self._labels]
         _describe(self.folder, self._labels, self._sources)
 
-    def classes(self, names: Sequence[str]) -> np.ndarray:
-        """Return the place of each record's label in ``names``, -1 where it is none of them."""
-        places = {name: place for place, name in enumerate(names)}
-        by_number = np.array([*(places.get(label, -1) for label in self._labels), -1])
-        found: np.ndarray = by_number[self.rows["label"]]
-        return found
-
     def hold_out(self, folder: Path, fraction: float, seed: int, leaders: np.ndarray) -> None:
         """Move ``fraction`` of the records into ``folder``, but no more than an exact loss needs.
 

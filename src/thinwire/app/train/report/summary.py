@@ -83,7 +83,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         prefix_saving: The estimated share of positions that a shared prefix saves.
         data: The ``source``, its ``sha256``, the ``validation_digest`` of the validation tokens,
             what was ``left_out``, and ``notes``. Pretrained models add ``train_tokens`` (for large
-            files, an estimate or those of the drawn part), ``validation_tokens``, ``test_tokens``,
+            files, those of the drawn part), ``validation_tokens``, ``test_tokens``,
             ``context``, ``classes``, the number of ``cut`` texts, and the distinct ``images`` with
             their ``image_tokens``. The built-in GPT adds ``train_bytes`` and ``validation_bytes``.
             Image classifiers add ``train_images``, ``validation_images``, ``test_images``,

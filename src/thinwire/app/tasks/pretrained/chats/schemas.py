@@ -29,6 +29,7 @@ _FORMATS = (
 )
 _LOOKAROUND = re.compile(r"\(\?<?[=!]")
 #: References may lead to themselves, or double a schema at each level.
+_MAX_GROWTH = 32  # times the size of a schema, once its references are written out
 _MAX_STEPS = 1000
 _MAX_DEPTH = 8
 
@@ -182,7 +183,8 @@ def prepare_for_template(root: Schema) -> Any:
     Such a template follows no references, knows no unions with null, and may fail on a default that
     is no string.
     """
-    budget = _MAX_STEPS
+    # A short schema may refer to a long definition thousands of times.
+    budget = _MAX_GROWTH * len(str(root))
 
     def prepare(schema: Any, path: tuple[str, ...]) -> Any:
         nonlocal budget
@@ -190,9 +192,10 @@ def prepare_for_template(root: Schema) -> Any:
             return schema
         schema = {name: x for name, x in schema.items() if name not in _DEFINITIONS}
         reference = str(schema.get("$ref", ""))
-        if reference and reference not in path and len(path) < _MAX_DEPTH and budget:
-            budget -= 1
-            return prepare(_merge([schema], root), (*path, reference))
+        if reference and reference not in path and len(path) < _MAX_DEPTH and budget > 0:
+            merged = _merge([schema], root)
+            budget -= len(str(merged))
+            return prepare(merged, (*path, reference))
         choices = schema.get("anyOf")
         if isinstance(choices, list) and choices[1:] == [_NULL] and isinstance(choices[0], dict):
             del schema["anyOf"]
