@@ -256,8 +256,8 @@ class RowReader:
     def _find_columns(self, row: Mapping[str, Any]) -> Columns:
         """Return the table's columns, or those of a row that has another of the usual shapes."""
         found, wanted = self.columns, self.wanted
-        needed = found.text[0], str(found.answer) if found.kind == "exchange" else found.text[0]
-        if found.kind == "tags" or all(is_filled(row.get(n)) for n in needed):
+        lacks_answer = found.kind == "exchange" and not is_filled(row.get(str(found.answer)))
+        if found.kind == "tags" or (is_filled(row.get(found.text[0])) and not lacks_answer):
             return found
         names = tuple(name for name, value in row.items() if is_filled(value))
         if names not in self._shapes and not (wanted.text or wanted.labelled):
@@ -450,11 +450,11 @@ class RowReader:
     def _check_nesting(self, place: str, content: Any) -> None:
         """Raise UnusableRowError if a chat's calls, tools or other fields are nested too deep."""
         level = [] if isinstance(content, str) else [m for m in content if len(m) > 2]
-        for _ in range(limits.MOST_LEVELS):
-            values = (x for one in level for x in (one.values() if isinstance(one, dict) else one))
-            level = [value for value in values if isinstance(value, dict | list)]
+        for _ in range(limits.MOST_LEVELS + 1):
             if not level:
                 return
+            values = (x for one in level for x in (one.values() if isinstance(one, dict) else one))
+            level = [value for value in values if isinstance(value, dict | list)]
         reason = f"a message or a tool is nested more than {limits.MOST_LEVELS} levels deep"
         raise UnusableRowError(self.table.path, place, reason)
 
@@ -571,7 +571,7 @@ class RowReader:
 
 def is_filled(value: Any) -> bool:
     """Return whether a cell has anything in it."""
-    return bool(value) if isinstance(value, list | dict) else has_value(value) and value == value
+    return bool(value) if isinstance(value, (list, dict)) else has_value(value) and value == value
 
 
 def _is_empty(value: Any) -> bool:

@@ -95,7 +95,8 @@ class StoredRecords(Sequence[Record]):
 
     def text(self, at: int) -> bytes:
         """Return the content of a record that is a text, in UTF-8."""
-        return self._read(self.rows[at])
+        row = self.rows[at]
+        return disk.read_at(self._content, int(row["size"]), int(row["start"]))
 
     @property
     def are_unfinished(self) -> np.ndarray:
@@ -163,19 +164,17 @@ class StoredRecords(Sequence[Record]):
         self.rows = self.rows[which]
         self.rows.tofile(self.folder / "rows")
 
-    def _read(self, row: Any) -> bytes:
-        return disk.read_at(self._content, int(row["size"]), int(row["start"]))
-
-    def _record(self, row: Any) -> Record:
-        kind, stored = int(row["kind"]), self._read(row)
+    def _record(self, row: np.void) -> Record:
+        start, _, number, size, label, source, kind = row.item()
+        stored = disk.read_at(self._content, size, start)
         content: Any = _unpack(stored) if kind >= _PLAIN_MESSAGES else stored.decode()
         if kind in (_MESSAGES, _EXCHANGE):
             content = json.loads(content)
-        label = None if row["label"] == _NO_LABEL else self._labels[row["label"]]
-        path, word = self._sources[row["source"]]
-        place = f"{word} {row['number']}" if word else ""
+        name = None if label == _NO_LABEL else self._labels[label]
+        path, word = self._sources[source]
+        place = f"{word} {number}" if word else ""
         is_exchange = kind in (_EXCHANGE, _PLAIN_EXCHANGE)
-        return Record(content, label, path, place, is_exchange, kind == _UNFINISHED)
+        return Record(content, name, path, place, is_exchange, kind == _UNFINISHED)
 
 
 @dataclasses.dataclass(frozen=True)
