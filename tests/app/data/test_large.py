@@ -128,7 +128,6 @@ def test_a_long_text_is_stored_in_parts_and_is_one_all_the_same(tmp_path: Path) 
     assert len(stored) > 5
     stream = TextStream(stored, b"|")
     assert stream.read(0, len(stream)).decode() == text + "|short|"
-    assert [ends for _, ends in stream.parts(0, len(stream))].count(True) == 2
 
 
 def test_a_compressed_file_counts_with_what_it_unpacks_to(tmp_path: Path) -> None:

@@ -65,8 +65,8 @@ class DataConfig:
     )
     encoding: str | None = setting(
         None,
-        "The encoding of the text files that have no byte order mark, such as cp1252 or "
-        "shift_jis. Default: UTF-8",
+        "The encoding of data without a byte order mark, such as cp1252 or shift_jis. Default: "
+        "UTF-8",
         resumable=True,
     )
     text: str | None = setting(
