@@ -276,10 +276,30 @@ def test_a_table_in_another_encoding_does_not_lose_against_a_text_beside_it(tmp_
         records.load(str(tmp_path))
 
 
-def test_a_readme_may_have_any_encoding(tmp_path):
-    saved(tmp_path, "README.txt", "Aus dem Café.".encode("cp1252"))
+def test_json_in_another_encoding_is_not_taken_for_the_settings_of_code(tmp_path):
+    saved(tmp_path, "prepare.py", "print(1)")
+    saved(tmp_path, "a.json", '[{"text": "Im Café."}]'.encode("cp1252"))
+    with pytest.raises(DataError, match=r"a\.json line 1 is not UTF-8"):
+        records.load(str(tmp_path))
+
+
+def test_the_named_encoding_does_not_garble_a_file_in_utf8(tmp_path):
+    saved(tmp_path, "a.txt", "Un café".encode("cp1252"))
+    saved(tmp_path, "b.txt", "Deux cafés")
+    with pytest.raises(DataError, match=r"b\.txt is UTF-8, but --data\.encoding names cp1252"):
+        records.load(str(tmp_path), encoding="cp1252")
+
+
+@pytest.mark.parametrize(("own", "named"), [("cp1252", None), ("utf-8", "cp1252")])
+def test_a_readme_may_have_any_encoding(tmp_path, own, named):
+    saved(tmp_path, "README.txt", "Aus dem Café.".encode(own))
     saved(tmp_path, "a.csv", CSV)
-    assert len(records.load(str(tmp_path)).train) == len(REVIEWS)
+    assert len(records.load(str(tmp_path), encoding=named).train) == len(REVIEWS)
+
+
+def test_a_label_may_have_thousands_of_digits(tmp_path):
+    path = saved(tmp_path, "a.csv", f"text,label\nOne,{'7' * 5000}\nTwo,10\nThree,9\n")
+    assert [*records.load(str(path)).classes] == ["9", "10", "7" * 5000]
 
 
 @pytest.mark.long_except("a.csv-2", "a.txt-2", "a.jsonl-2", "a.txt-200000")

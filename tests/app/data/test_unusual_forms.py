@@ -216,3 +216,23 @@ def test_a_context_that_is_one_text_is_the_question(tmp_path):
 def test_an_unclear_history_is_refused(columns, cause, tmp_path):
     with pytest.raises(DataError, match=cause):
         load(tmp_path, [columns | {"response": "So it is."}])
+
+
+def test_an_answer_that_describes_an_agent_stays_json(tmp_path):
+    answer = {"role": "agent", "text": "Ann", "age": 3}
+    found = load(tmp_path, [{"question": "Who is she?", "answer": answer}])
+    assert json.loads(found.train[0].content[-1]["content"]) == answer
+
+
+def test_a_history_that_ends_with_its_response_does_not_get_it_twice(tmp_path):
+    found = load(
+        tmp_path, [{"history": ["Welcome.", "Hello.", "Sit down."], "response": "Sit down."}]
+    )
+    turns = [(message["role"], message["content"]) for message in found.train[0].content]
+    assert turns == [("assistant", "Welcome."), ("user", "Hello."), ("assistant", "Sit down.")]
+
+
+def test_a_short_question_of_an_unusual_name_is_not_dropped(tmp_path):
+    row = {"history": [["你好", "你好"]], "user_msg": "天气怎么样", "response": "很好"}
+    with pytest.raises(DataError, match=r"--data\.text user_msg,response"):
+        load(tmp_path, [row])

@@ -34,7 +34,7 @@ def _parse_weighted(entry: str) -> tuple[str, float]:
 def _look_up_encoding(name: str) -> str:
     """Return Python's own name for an encoding. Raises ConfigError."""
     try:
-        b"text".decode(name, "replace")  # This refuses codecs such as zip, which yield no text.
+        b"\xff".decode(name, "replace")  # This also refuses codecs such as zip and punycode.
     except (LookupError, ValueError):
         raise ConfigError(
             f"--data.encoding {name!r} is no encoding that Python knows; write a name such as "

@@ -545,9 +545,9 @@ class _Finder:
         lists = [name for name in names if any(map(conversations.is_listed, self._collect(name)))]
         known = {*names, answer, *self._select(column_names.SYSTEMS | column_names.REJECTED)}
         others = [n for n in self.names if n not in known and self._has_texts(n)]
-        others = [name for name in others if self._has_sentences(name)]
+        others.sort(key=self._has_sentences, reverse=True)
         if not lists:  # A plain context beside another text may only say something about that.
-            is_alone = not (others or any(map(is_usual, self.names)))
+            is_alone = not (any(map(self._has_sentences, others)) or any(map(is_usual, self.names)))
             return [*filter(self._has_texts, names)] if is_alone else []
         # If all histories end with an answer, the questions may be in a column of an unusual name.
         if answer and others and all(map(conversations.is_answered, self._collect(lists[0]))):

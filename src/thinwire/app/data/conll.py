@@ -23,7 +23,7 @@ def read(file: File) -> Table | None:
     The tags are the last column, the words the first that has no numbers; columns between them are
     called ``column 2``, ….
     """
-    with encodings.open_text(file) as text:
+    with encodings.open_text(file, errors="replace") as text:
         sample = [fields for _, fields in itertools.islice(_iter_lines(text), _SAMPLE) if fields]
     widths = set(map(len, sample))
     if len(widths) != 1 or min(widths) < 2 or OUTSIDE not in {fields[-1] for fields in sample}:

@@ -155,12 +155,12 @@ def read_history(value: Any, answer: Any) -> list[Message]:
         raise EmptyError("has no messages", "no text")
     messages = read(value)
     last = messages[-1]
-    if last["role"] != ASSISTANT or "tool_calls" in last:
-        return messages
-    if not last["content"]:
+    is_answer = last["role"] == ASSISTANT
+    if is_answer and not (last["content"] or "tool_calls" in last):
         return messages[:-1]
-    if last["content"] != answer and all(isinstance(x, str) for x in decode_messages(value)):
-        # The last text is the user's, so the assistant has begun.
+    # The last of some bare texts is the user's, unless it is the answer.
+    are_bare = all(isinstance(x, str) for x in decode_messages(value))
+    if are_bare and len(messages) > 1 and is_answer != (last["content"] == answer):
         return [m | {"role": USER if at % 2 else ASSISTANT} for at, m in enumerate(messages)]
     return messages
 
@@ -358,7 +358,8 @@ def is_message(value: Any) -> bool:
     if not isinstance(value, Mapping):
         return False
     # With other keys, the words of a doctor may well be a row of a table, or JSON to be learned.
-    roles = _ANY_ROLES if "role" in value or "value" in value else _ROLES
+    is_usual = value.keys() >= {"role", "content"} or value.keys() >= {"from", "value"}
+    roles = _ANY_ROLES if is_usual or "tool_calls" in value else _ROLES
     has_role = _fold_role(_get_speaker(value)) in roles
     return has_role and any(key in value for key in (*SAID, "tool_calls"))
 

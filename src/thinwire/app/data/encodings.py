@@ -27,11 +27,13 @@ codecs.register_error(_HANDLER, lambda error: (_FAULT, len(error.object)))
 
 
 class EncodingError(DataError):
-    """A ``file`` is not in its encoding. It is never left out for that, since it may be meant."""
+    """A file is not in its encoding. It is never left out for that, since it may be meant."""
 
-    def __init__(self, file: File, line: int) -> None:
+    @classmethod
+    def at_line(cls, file: File, line: int) -> EncodingError:
+        """Return the error for a line that can't be decoded."""
         name = file.encoding.removesuffix("-sig").upper()
-        super().__init__(
+        return cls(
             f"{file.name} line {line} is not {name}; save the file as UTF-8, or name its encoding "
             "with --data.encoding, such as cp1252"
         )
@@ -55,11 +57,23 @@ def is_binary(text: str, is_table: bool) -> bool:
 @contextlib.contextmanager
 def open_text(file: File, errors: str = "strict") -> Iterator[io.TextIOWrapper]:
     """Open a file as text, with its own line ends. Reading it raises EncodingError."""
+    if errors == "strict" and not file.encoding.startswith("utf-8"):
+        _refuse_utf8(file)
     with file.open() as stream:
         try:
             yield io.TextIOWrapper(stream, file.encoding, errors, newline="")
         except UnicodeError:
-            raise EncodingError(file, _find_faulty_line(file)) from None
+            raise EncodingError.at_line(file, _find_faulty_line(file)) from None
+
+
+def _refuse_utf8(file: File) -> None:
+    """Raise EncodingError for a file in UTF-8, which most other encodings garble without error."""
+    text = codecs.getincrementaldecoder("utf-8")(_HANDLER).decode(file.head())
+    if not text.isascii() and _FAULT not in text:
+        raise EncodingError(
+            f"{file.name} is UTF-8, but --data.encoding names {file.encoding} for all files; save "
+            "the others as UTF-8 too, and leave the option out"
+        )
 
 
 def _find_faulty_line(file: File) -> int:

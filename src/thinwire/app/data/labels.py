@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import decimal
 import difflib
 import re
 import unicodedata
@@ -64,7 +65,7 @@ def sort_names(names: Iterable[str]) -> list[str]:
     """Sort numbers by value, and names alphabetically."""
     distinct = set(names)
     if all(map(_WHOLE.fullmatch, distinct)):
-        return sorted(distinct, key=int)
+        return sorted(distinct, key=decimal.Decimal)  # int refuses thousands of digits.
     if all(map(_NUMBER.fullmatch, distinct)):
         return sorted(distinct, key=float)
     return sorted(distinct)

@@ -102,7 +102,7 @@ def read(
             left_out.add(file.name, str(error))
             continue
         except DataError as error:
-            if file.named or file.ending != ".json":
+            if file.named or file.ending != ".json" or isinstance(error, encodings.EncodingError):
                 raise
             faults[file.name] = error
             continue
@@ -316,8 +316,8 @@ def _read_text_file(
     start = head.decode(file.encoding, "replace")
     is_table = form is not None or _NAMED_TABLE.search(_get_basename(file)) is not None
     if encodings.is_binary(start, has_texts and is_table and form != "text"):
-        if is_table or file.ending in (".txt", *_JSON):
-            raise encodings.EncodingError(file, line=1)
+        if is_table or file.ending in (".txt", ".md", ".conll", *_JSON):
+            raise encodings.EncodingError.at_line(file, 1)
         raise _Unreadable("neither a table nor a text")
     if tagged and form in (None, "text") and (table := conll.read(file)):
         return [table]

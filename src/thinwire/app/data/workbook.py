@@ -86,7 +86,8 @@ def _make_table(name: str, form: str, sheet: CalamineSheet, header: grid.Header)
 def _iter_cells(sheet: CalamineSheet) -> Iterator[list[str | None]]:
     """The cells of each row as texts, as they are in a .csv: nobody means 2024 to be no text."""
     for row in sheet.iter_rows(preserve_errors=True):
-        yield [None if cell == "" else _to_text(cell) for cell in row]
+        is_empty = row.count("") == len(row)  # A stray cell may lie a million rows further down.
+        yield [] if is_empty else [None if cell == "" else _to_text(cell) for cell in row]
 
 
 def _to_text(cell: Any) -> str:

@@ -64,8 +64,8 @@ def _align_tags(
 
 def _tag_index(record: Record, tag: str, tag_ids: Mapping[str, int]) -> int:
     index = tag_ids.get(tag)
-    if index is None and tag.isdecimal() and int(tag) < len(tag_ids):
-        index = int(tag)  # which --data.classes has named
+    if index is None and tag.isdecimal() and float(tag) < len(tag_ids):
+        index = int(float(tag))  # which --data.classes has named
     if index is None:
         raise ConfigError(
             f"{record.where}: tag '{tag}' is not one of the {len(tag_ids)} training tags"
