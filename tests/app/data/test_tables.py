@@ -262,7 +262,9 @@ def test_a_byte_order_mark_goes_before_the_named_encoding(tmp_path):
         ("a\r\nĊ\r\nb".encode("utf-16")[:-1], None, "line 3 is not UTF-16"),
         ("a\nb".encode("utf-16-be"), "utf-16", "line 1 is not UTF-16"),
         (b"a\n\x81", "cp1252", "line 2 is not CP1252"),
+        (b"a\n" + b"Un caf\xe9 noir\n" * 100_000, None, "line 2 is not UTF-8"),
     ],
+    ids=["old Mac", "cut", "no mark", "named", "many"],
 )
 def test_the_line_of_a_wrong_byte_is_counted_in_any_encoding(tmp_path, content, encoding, message):
     with pytest.raises(DataError, match=message):
@@ -281,6 +283,12 @@ def test_json_in_another_encoding_is_not_taken_for_the_settings_of_code(tmp_path
     saved(tmp_path, "a.json", '[{"text": "Im Café."}]'.encode("cp1252"))
     with pytest.raises(DataError, match=r"a\.json line 1 is not UTF-8"):
         records.load(str(tmp_path))
+
+
+def test_a_large_file_is_read_in_the_named_encoding(tmp_path):
+    text = "Un café noir\n" * 100_000
+    path = saved(tmp_path, "a.txt", text.encode("cp1252"))
+    assert records.load(str(path), encoding="cp1252").train[0].content == text
 
 
 def test_the_named_encoding_does_not_garble_a_file_in_utf8(tmp_path):

@@ -38,7 +38,7 @@ def _look_up_encoding(name: str) -> str:
     except (LookupError, ValueError):
         raise ConfigError(
             f"--data.encoding {name!r} is no encoding that Python knows; write a name such as "
-            "cp1252, cp1250, mac_roman or shift_jis"
+            "cp1252, cp1250, cp932 or mac_roman"
         ) from None
     return codecs.lookup(name).name
 
@@ -65,9 +65,7 @@ class DataConfig:
     )
     encoding: str | None = setting(
         None,
-        "The encoding of data without a byte order mark, such as cp1252 or shift_jis. Default: "
-        "UTF-8",
-        resumable=True,
+        "The encoding of data without a byte order mark, such as cp1252 or cp932. Default: UTF-8",
     )
     text: str | None = setting(
         None,

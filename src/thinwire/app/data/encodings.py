@@ -23,7 +23,7 @@ _CONTROL = re.compile("[\x00-\x08\x0e-\x1a]")
 #: The error handler of this name writes a lone surrogate, which no decoder yields otherwise.
 _HANDLER = "thinwire.mark"
 _FAULT = "\ud800"
-codecs.register_error(_HANDLER, lambda error: (_FAULT, len(error.object)))
+codecs.register_error(_HANDLER, lambda error: (_FAULT, error.end))
 
 
 class EncodingError(DataError):
@@ -35,7 +35,8 @@ class EncodingError(DataError):
         name = file.encoding.removesuffix("-sig").upper()
         return cls(
             f"{file.name} line {line} is not {name}; save the file as UTF-8, or name its encoding "
-            "with --data.encoding, such as cp1252"
+            "with --data.encoding, such as cp1252 (Western), cp1250 (Central European) or cp932 "
+            "(Japanese)"
         )
 
 

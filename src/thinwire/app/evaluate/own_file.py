@@ -48,7 +48,7 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
         config.train, samples=trained.train.samples, quick=trained.train.quick
     )
     model = dataclasses.replace(config.model, context=trained.model.context)
-    encoding = config.data.encoding or trained.data.encoding
+    encoding = config.data.encoding or (trained.data.encoding if is_copy else None)
     files_read = dataclasses.replace(trained.data, path=path, encoding=encoding)
     config = ResolvedConfig.freeze(config, data=files_read, model=model, train=train)
     try:

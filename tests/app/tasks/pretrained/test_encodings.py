@@ -25,4 +25,6 @@ def test_a_stored_run_asks_for_the_encoding_and_keeps_it(tmp_path):
         assert "a.csv line 2 is not UTF-8" in forks.done(*command, cwd=tmp_path, code=2).stderr
         forks.done(*command, "--data.encoding=cp1252", cwd=tmp_path)
     assert 'encoding = "cp1252"' in settings.read_text()
+    refused = forks.done(*resume, "--data.encoding=cp1250", cwd=tmp_path, code=2)
+    assert "--data.encoding can't change" in refused.stderr
     assert "all 2 samples" in forks.done("eval", "run", "other.csv", cwd=tmp_path).stdout

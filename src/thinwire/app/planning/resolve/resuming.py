@@ -132,6 +132,8 @@ def iter_forbidden_changes(before: Config, now: Config) -> Iterator[Setting]:
         free &= entry.name != "plan.merge"  # which is a part of the model
         if entry.name == "data.validation":  # a path is as free as data.path
             free = bool(before.data.validation_path and now.data.validation_path)
+        if entry.name == "data.encoding":  # Earlier releases have guessed it, and stored none.
+            free = before.data.encoding is None
         if free or entry.name == "out" or entry.get_value(before) == entry.get_value(now):
             continue
         if entry.name == "train.optimizer" and _is_same_optimizer(before, now):

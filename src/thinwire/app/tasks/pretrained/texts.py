@@ -166,7 +166,8 @@ class Texts(Data):
             text += f", {self.images.description}"
         if self.classes:
             text += f", {counted(len(self.classes), 'class')}"
-        if self.cut and not self.has_pairs:  # A note counts the pairs that are cut.
+        # A note counts the pairs that are cut, and a sample can't tell how many texts are.
+        if self.cut and not (self.has_pairs or self.train.is_sampled):
             text += f", {counted(self.cut, 'text')} cut at {self.context} tokens"
         return text
 
