@@ -11,7 +11,8 @@ def parse_train_args(arguments):
     request = parse_request(arguments)
     if request.resume is None:
         return compose(request.given), None
-    return load_to_resume(request.resume, request.given, log=notify), request.resume
+    world_size = request.machines.peers.world_size
+    return load_to_resume(request.resume, request.given, world_size, notify), request.resume
 
 
 def read_arguments(arguments):
