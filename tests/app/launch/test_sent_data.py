@@ -54,7 +54,8 @@ def prepare_classifier(folder):
 
 def prepare_large_classifier(folder):
     saved.encoder(folder / "base")
-    return [write_large_table(folder / "rows.csv"), *COLUMNS, "--model.context=16"]
+    data = write_large_table(folder / "rows.csv")
+    return [data, *COLUMNS, "--model.context=16", "--data.validation=0.01"]
 
 
 def prepare_token_classifier(folder):
