@@ -17,7 +17,9 @@ def make_gpt_data_request(data: DataConfig) -> Request:
     columns = Wanted(labelled=False, plain=True)
     # Its validation text is held in memory, which data that are large enough to be stored exceed.
     fraction = DataConfig().held_out if data.is_whole else data.held_out
-    return Request(data.path, columns, data.format, None, (), fraction, data.seed, data.encoding)
+    return Request(
+        data.path, columns, data.format, fraction=fraction, seed=data.seed, encoding=data.encoding
+    )
 
 
 def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -> Request:
@@ -42,9 +44,16 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
         copied_from=data.copied_from,
         unanswered=bool(data.unanswered) and not config.train.dpo,
     )
-    names = tuple(classes or ())
-    split = data.validation_path, names, data.held_out, data.seed
-    return Request(data.path, columns, data.format, *split, data.encoding)
+    return Request(
+        data.path,
+        columns,
+        data.format,
+        validation=data.validation_path,
+        known=tuple(classes or ()),
+        fraction=data.held_out,
+        seed=data.seed,
+        encoding=data.encoding,
+    )
 
 
 def why_field_unused(field: Field) -> str:
